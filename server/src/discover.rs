@@ -123,7 +123,7 @@ fn options(registry: &Registry) -> Result<discovery::Options, tls::Error> {
         tls::Options {
             client_certificate: certificate,
             trusted_ca: registry.ca.clone(),
-            self_signed_pair: registry.insecure_skip_verify,
+            insecure_skip_verify: registry.insecure_skip_verify,
             ..tls::Options::default()
         },
     )?;

@@ -247,11 +247,11 @@ async fn call_settings(proxy: &GrpcProxy) -> anyhow::Result<Calls> {
     }
     let options = tls::Options {
         client_certificate: calls.certificate.as_ref().map(to_tls_pair),
-        nameless_calls: true,
+        forbids_common_name: true,
         trusted_ca: calls.ca.clone(),
         // A revocation list from another CA does not affect the members' certificates.
         revoked: proxy.listen_tls.as_ref().and_then(|tls| tls.crl.clone()),
-        self_signed_pair: calls.insecure_skip_verify,
+        insecure_skip_verify: calls.insecure_skip_verify,
         ..tls::Options::default()
     };
     let secure = calls.certificate.is_some() || calls.ca.is_some() || calls.insecure_skip_verify;

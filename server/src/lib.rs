@@ -430,14 +430,14 @@ async fn run(
     } else {
         Router::new()
     };
-    let edge = api::Edge {
+    let edge = api::RouterConfig {
         access: api::Access {
             origins: config.cors.iter().cloned().collect(),
             hosts: config.host_whitelist.iter().cloned().collect(),
         },
         gateway: config.gateway,
         tracer,
-        more: debug::router(&node)
+        extra_routes: debug::router(&node)
             .merge(profiles)
             .merge(listen::clients::router()),
     };

@@ -291,7 +291,7 @@ fn log_rejected(name: &str, remote: Option<SocketAddr>, rejected: &Rejected) {
         settings["dns-names"] = json!(certificate.hosts());
     }
     // Probes that only connect are not worth a warning.
-    if rejected.reason == Reason::Left {
+    if rejected.reason == Reason::Disconnected {
         debug!("remote-addr" = remote, %settings, error = %rejected, "rejected connection on {name} endpoint");
     } else {
         warn!("remote-addr" = remote, %settings, error = %rejected, "rejected connection on {name} endpoint");

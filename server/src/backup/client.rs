@@ -144,7 +144,7 @@ impl Members {
                     key: pair.key.clone(),
                 }),
                 trusted_ca: client.ca.clone(),
-                self_signed_pair: client.insecure_skip_verify,
+                insecure_skip_verify: client.insecure_skip_verify,
                 ..tls::Options::default()
             },
         )?;

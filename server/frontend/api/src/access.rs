@@ -46,25 +46,28 @@ impl Access {
 
     /// Whether an origin is allowed. Browsers omit the scheme's default port, but `--cors` requires it.
     fn allows_origin(&self, origin: &str) -> bool {
-        let whole = || {
+        let with_default_port = || {
             let (scheme, host) = origin.split_once("://")?;
             Some(format!("{scheme}://{}", with_port(host, scheme)))
         };
         is_allowed(&self.origins, origin)
-            || whole().is_some_and(|whole| is_allowed(&self.origins, &whole))
+            || with_default_port().is_some_and(|origin| is_allowed(&self.origins, &origin))
     }
 
     /// The request's origin, if it is not allowed. Browsers send the origin with every request that can write, and a
     /// page cannot change that. Other clients send none.
     fn foreign_origin(&self, request: &Request) -> Option<String> {
-        let origins = request.headers().get_all(header::ORIGIN).iter();
-        let mut origins = origins.map(|origin| String::from_utf8_lossy(origin.as_bytes()));
-        let foreign = origins.find(|origin| {
-            let is_known =
-                self.allows_origin(origin) || is_own_origin(origin, authority_of(request));
-            !origin.is_empty() && !is_known
-        });
-        foreign.map(String::from)
+        request
+            .headers()
+            .get_all(header::ORIGIN)
+            .iter()
+            .map(|origin| String::from_utf8_lossy(origin.as_bytes()))
+            .find(|origin| {
+                let is_known =
+                    self.allows_origin(origin) || is_own_origin(origin, authority_of(request));
+                !origin.is_empty() && !is_known
+            })
+            .map(String::from)
     }
 }
 
@@ -90,6 +93,7 @@ async fn check<B: Backend>(
     if is_grpc(&request) {
         return next.run(request).await;
     }
+
     if request.extensions().get::<OverTls>().is_none() {
         let host = host_of(&request);
         if !is_allowed(&guard.access.hosts, &host) {
@@ -97,17 +101,21 @@ async fn check<B: Backend>(
                 host,
                 "rejecting HTTP request to prevent DNS rebinding attacks"
             );
-            return endpoints::error_response(StatusCode::MISDIRECTED_REQUEST, unknown_host(&host));
+            return endpoints::error_response(
+                StatusCode::MISDIRECTED_REQUEST,
+                unknown_host_text(&host),
+            );
         }
     } else if guard.gateway
-        && has_name(&request)
+        && has_common_name(&request)
         && guard.backend.needs_credentials()
-        && to_gateway(&request)
+        && is_for_gateway(&request)
     {
         let problem = "CommonName of client sending a request against gateway will be ignored and \
                        not used as expected";
         return endpoints::error_response(StatusCode::BAD_REQUEST, problem.to_owned());
     }
+
     if let Some(origin) = guard.access.foreign_origin(&request)
         && may_write(&request)
     {
@@ -115,8 +123,9 @@ async fn check<B: Backend>(
             origin,
             "rejecting HTTP request of a web page whose origin is not in --cors"
         );
-        return endpoints::error_response(StatusCode::FORBIDDEN, unknown_origin(&origin));
+        return endpoints::error_response(StatusCode::FORBIDDEN, unknown_origin_text(&origin));
     }
+
     let origin = allowed_origin(&guard.access, request.headers());
     let mut response = if request.method() == Method::OPTIONS {
         StatusCode::OK.into_response()
@@ -126,6 +135,7 @@ async fn check<B: Backend>(
             Some(path) => redirect(&request, &path),
         }
     };
+
     if let Some(origin) = origin {
         let headers = response.headers_mut();
         let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
@@ -137,8 +147,8 @@ async fn check<B: Backend>(
     response
 }
 
-fn is_allowed(set: &HashSet<String>, one: &str) -> bool {
-    set.is_empty() || set.contains(ALL) || set.contains(one)
+fn is_allowed(set: &HashSet<String>, value: &str) -> bool {
+    set.is_empty() || set.contains(ALL) || set.contains(value)
 }
 
 /// The value of `Access-Control-Allow-Origin` for a request.
@@ -173,10 +183,12 @@ fn is_own_origin(origin: &str, authority: &str) -> bool {
 /// A host with its port, or with the scheme's default port if it has none.
 fn with_port(host: &str, scheme: &str) -> String {
     // The colons of an IPv6 address come before its closing bracket.
-    let behind = host.rsplit_once(']').map_or(host, |(_, behind)| behind);
+    let after_address = host
+        .rsplit_once(']')
+        .map_or(host, |(_, after_address)| after_address);
     match scheme {
-        "http" if !behind.contains(':') => format!("{host}:80"),
-        "https" if !behind.contains(':') => format!("{host}:443"),
+        "http" if !after_address.contains(':') => format!("{host}:80"),
+        "https" if !after_address.contains(':') => format!("{host}:443"),
         _ => host.to_owned(),
     }
 }
@@ -196,8 +208,7 @@ fn authority_of(request: &Request) -> &str {
 fn host_of(request: &Request) -> String {
     let authority = authority_of(request);
     // Follows Go's net.SplitHostPort. Input that Go rejects is returned unchanged.
-    let split = authority.rsplit_once(':');
-    let host = split.and_then(|(host, _)| {
+    let host = authority.rsplit_once(':').and_then(|(host, _)| {
         match host
             .strip_prefix('[')
             .and_then(|host| host.strip_suffix(']'))
@@ -211,12 +222,12 @@ fn host_of(request: &Request) -> String {
 
 /// Whether the request's client certificate has a common name. Listeners pass the name only if certificates
 /// authenticate users.
-fn has_name(request: &Request) -> bool {
+fn has_common_name(request: &Request) -> bool {
     let name = request.extensions().get::<CommonName>();
     name.is_some_and(|CommonName(name)| !name.is_empty())
 }
 
-fn to_gateway(request: &Request) -> bool {
+fn is_for_gateway(request: &Request) -> bool {
     let path = request.uri().path();
     path.starts_with("/v3/") || path.starts_with("/v3beta/")
 }
@@ -255,21 +266,21 @@ fn redirect(request: &Request, path: &str) -> Response {
     let location_header = [(header::LOCATION, location_header)];
     match *request.method() {
         Method::GET | Method::HEAD => {
-            let kind = [(header::CONTENT_TYPE, "text/html; charset=utf-8")];
+            let content_type = [(header::CONTENT_TYPE, "text/html; charset=utf-8")];
             let escaped = location
                 .replace('&', "&amp;")
                 .replace('<', "&lt;")
                 .replace('>', "&gt;")
                 .replace('"', "&#34;");
             let body = format!("<a href=\"{escaped}\">Temporary Redirect</a>.\n\n");
-            (status, location_header, kind, body).into_response()
+            (status, location_header, content_type, body).into_response()
         }
         _ => (status, location_header).into_response(),
     }
 }
 
 /// The text is etcd's, so that users can search for it.
-fn unknown_host(host: &str) -> String {
+fn unknown_host_text(host: &str) -> String {
     format!(
         "\netcd received your request, but the Host header was unrecognized.\n\n\
          To fix this, choose one of the following options:\n\
@@ -281,7 +292,7 @@ fn unknown_host(host: &str) -> String {
     )
 }
 
-fn unknown_origin(origin: &str) -> String {
+fn unknown_origin_text(origin: &str) -> String {
     format!(
         "this server rejects requests from web pages of {origin}. To allow them, add that origin to --cors"
     )
@@ -299,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn the_host_is_without_its_port() {
+    fn host_excludes_port() {
         for (text, host) in [
             ("localhost:2379", "localhost"),
             ("localhost", "localhost"),
@@ -313,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_cleaned_as_gos_mux_does() {
+    fn paths_are_cleaned_like_go_mux() {
         for (path, clean) in [
             ("/", None),
             ("/health", None),
@@ -332,14 +343,14 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_other_origins_may_not_write() {
-        let named = Access {
+    fn unlisted_origins_are_foreign() {
+        let listed = Access {
             origins: ["http://a:1", "https://b:443", "http://[::1]:80"]
                 .map(str::to_owned)
                 .into(),
             ..Access::default()
         };
-        let from = |host: &str, origins: &[&'static str]| {
+        let request_from = |host: &str, origins: &[&'static str]| {
             let mut request = request(host);
             for origin in origins {
                 let origin = HeaderValue::from_static(origin);
@@ -347,6 +358,7 @@ mod tests {
             }
             request
         };
+
         let host = "etcd.example:2379";
         for known in [
             &[][..],
@@ -357,8 +369,13 @@ mod tests {
             &["http://etcd.example:2379"],
             &["https://ETCD.example:2379"],
         ] {
-            assert_eq!(named.foreign_origin(&from(host, known)), None, "{known:?}");
+            assert_eq!(
+                listed.foreign_origin(&request_from(host, known)),
+                None,
+                "{known:?}"
+            );
         }
+
         for foreign in [
             "http://b:1",
             "https://a:1",
@@ -369,21 +386,29 @@ mod tests {
             "http://etcd.example",
             "http://etcd.example:2379.b",
         ] {
-            let of_page = from(host, &[foreign]);
-            assert_eq!(named.foreign_origin(&of_page).as_deref(), Some(foreign));
-            assert_eq!(Access::default().foreign_origin(&of_page), None);
+            let page_request = request_from(host, &[foreign]);
+            assert_eq!(
+                listed.foreign_origin(&page_request).as_deref(),
+                Some(foreign)
+            );
+            assert_eq!(Access::default().foreign_origin(&page_request), None);
         }
-        let several = from(host, &["http://a:1", "http://b"]);
-        assert_eq!(named.foreign_origin(&several).as_deref(), Some("http://b"));
+
+        let several = request_from(host, &["http://a:1", "http://b"]);
+        assert_eq!(listed.foreign_origin(&several).as_deref(), Some("http://b"));
         // A proxy may terminate TLS on the scheme's default port.
         for (host, is_own) in [("e", true), ("e:443", true), ("e:80", false), ("", false)] {
-            let of_page = from(host, &["https://e"]);
-            assert_eq!(named.foreign_origin(&of_page).is_none(), is_own, "{host}");
+            let page_request = request_from(host, &["https://e"]);
+            assert_eq!(
+                listed.foreign_origin(&page_request).is_none(),
+                is_own,
+                "{host}"
+            );
         }
     }
 
     #[test]
-    fn what_only_reads_stays_allowed() {
+    fn only_writes_and_websockets_need_origin_check() {
         for (method, upgrade, writes) in [
             (Method::POST, false, true),
             (Method::PUT, false, true),
@@ -404,19 +429,20 @@ mod tests {
     }
 
     #[test]
-    fn origins_are_all_or_named() {
+    fn allow_origin_header_is_wildcard_or_listed_origin() {
         let mut headers = HeaderMap::new();
         let access = |origin: &str| Access {
             origins: HashSet::from([origin.to_owned()]),
             ..Access::default()
         };
-        let (named, all) = (access("http://a:1"), access(ALL));
+        let listed = access("http://a:1");
+        let all = access(ALL);
         assert_eq!(allowed_origin(&Access::default(), &headers).unwrap(), ALL);
         assert_eq!(allowed_origin(&all, &headers).unwrap(), ALL);
-        assert_eq!(allowed_origin(&named, &headers), None);
+        assert_eq!(allowed_origin(&listed, &headers), None);
         headers.insert(header::ORIGIN, HeaderValue::from_static("http://b:1"));
-        assert_eq!(allowed_origin(&named, &headers), None);
+        assert_eq!(allowed_origin(&listed, &headers), None);
         headers.insert(header::ORIGIN, HeaderValue::from_static("http://a:1"));
-        assert_eq!(allowed_origin(&named, &headers).unwrap(), "http://a:1");
+        assert_eq!(allowed_origin(&listed, &headers).unwrap(), "http://a:1");
     }
 }

@@ -205,7 +205,7 @@ pub trait Interception: Backend {
     fn has_few_keys(&self, lease: i64, limit: usize) -> bool;
 }
 
-/// Users and what they may do.
+/// Users and their permissions.
 pub trait Permissions: Interception {
     /// Checks that a caller may read `[key, range_end)` now. An empty end means the single key. Pass the result to
     /// [`Permissions::recheck_permit`].
@@ -235,7 +235,7 @@ pub trait Permissions: Interception {
     fn auth(
         &self,
         caller: &Caller,
-        r: AuthRequest,
+        request: AuthRequest,
     ) -> impl Future<Output = Result<AuthReply, Error>> + Send;
 }
 
@@ -247,35 +247,38 @@ pub trait Keys: Permissions {
     fn range(
         &self,
         caller: &Caller,
-        r: RangeRequest,
+        request: RangeRequest,
     ) -> impl Future<Output = Result<framed::RangeResponse, Error>> + Send;
     /// Reads a range from this member's applied state, even if the request is linearizable.
-    fn read(&self, r: RangeRequest) -> impl Future<Output = Result<RangeResponse, Error>> + Send;
+    fn read(
+        &self,
+        request: RangeRequest,
+    ) -> impl Future<Output = Result<RangeResponse, Error>> + Send;
     /// Counts a read that took longer than [`Limits::slow`] allows.
     fn count_slow_read(&self);
     /// Writes one key.
     fn put(
         &self,
         caller: &Caller,
-        r: PutRequest,
+        request: PutRequest,
     ) -> impl Future<Output = Result<PutResponse, Error>> + Send;
     /// Deletes a range.
     fn delete_range(
         &self,
         caller: &Caller,
-        r: DeleteRangeRequest,
+        request: DeleteRangeRequest,
     ) -> impl Future<Output = Result<DeleteRangeResponse, Error>> + Send;
     /// Runs a transaction; the backend decides whether it can be answered locally.
     fn txn(
         &self,
         caller: &Caller,
-        r: TxnRequest,
+        request: TxnRequest,
     ) -> impl Future<Output = Result<TxnResponse, Error>> + Send;
     /// Compacts history. With `physical` the future ends when the rows are deleted.
     fn compact(
         &self,
         caller: &Caller,
-        r: CompactionRequest,
+        request: CompactionRequest,
     ) -> impl Future<Output = Result<CompactionResponse, Error>> + Send;
     /// Opens a watch stream; dropping the handle closes it.
     fn watch(&self) -> Self::Watch;
@@ -287,13 +290,13 @@ pub trait Leases: Permissions {
     fn lease_grant(
         &self,
         caller: &Caller,
-        r: LeaseGrantRequest,
+        request: LeaseGrantRequest,
     ) -> impl Future<Output = Result<LeaseGrantResponse, Error>> + Send;
     /// Revokes a lease with its keys.
     fn lease_revoke(
         &self,
         caller: &Caller,
-        r: LeaseRevokeRequest,
+        request: LeaseRevokeRequest,
     ) -> impl Future<Output = Result<(LeaseRevokeResponse, state::Revoked), Error>> + Send;
     /// Renews a lease and returns its TTL in seconds; `LeaseNotFound` when there is none.
     fn lease_keep_alive(
@@ -305,7 +308,7 @@ pub trait Leases: Permissions {
     fn lease_time_to_live(
         &self,
         caller: &Caller,
-        r: LeaseTimeToLiveRequest,
+        request: LeaseTimeToLiveRequest,
     ) -> impl Future<Output = Result<LeaseTimeToLiveResponse, Error>> + Send;
     /// All leases, soonest expiry first.
     fn lease_leases(
@@ -319,14 +322,14 @@ pub trait Membership: Permissions {
     /// Adds a member; returns it and all members after the change.
     fn member_add(
         &self,
-        r: MemberAddRequest,
+        request: MemberAddRequest,
     ) -> impl Future<Output = Result<(Member, Vec<Member>), Error>> + Send;
     /// Removes a member; returns the remaining members.
     fn member_remove(&self, id: u64) -> impl Future<Output = Result<Vec<Member>, Error>> + Send;
     /// Changes a member's peer URLs; returns all members.
     fn member_update(
         &self,
-        r: MemberUpdateRequest,
+        request: MemberUpdateRequest,
     ) -> impl Future<Output = Result<Vec<Member>, Error>> + Send;
     /// Promotes a learner to a voter; returns all members. Another member may need the caller's credentials.
     fn member_promote(
@@ -334,7 +337,7 @@ pub trait Membership: Permissions {
         caller: &Caller,
         id: u64,
     ) -> impl Future<Output = Result<Vec<Member>, Error>> + Send;
-    /// All members, from local state unless `wait_linearizable`. Any user may list them.
+    /// All members, from local state unless `linearizable`. Any user may list them.
     fn member_list(
         &self,
         caller: &Caller,
@@ -342,13 +345,13 @@ pub trait Membership: Permissions {
     ) -> impl Future<Output = Result<Vec<Member>, Error>> + Send;
 }
 
-/// What the services Maintenance and Journal need.
-pub trait Upkeep: Permissions {
+/// The backend of the Maintenance and Journal services.
+pub trait Administration: Permissions {
     /// Lists, raises or clears alarms.
     fn alarm(
         &self,
         caller: &Caller,
-        r: AlarmRequest,
+        request: AlarmRequest,
     ) -> impl Future<Output = Result<AlarmResponse, Error>> + Send;
     /// The member's status. Works without a leader.
     fn status(&self) -> impl Future<Output = Result<StatusResponse, Error>> + Send;
@@ -361,7 +364,7 @@ pub trait Upkeep: Permissions {
     /// The hash over the keys at a revision; 0 is the current one.
     fn hash_kv(
         &self,
-        r: HashKvRequest,
+        request: HashKvRequest,
     ) -> impl Future<Output = Result<HashKvResponse, Error>> + Send;
     /// The state as an etcd database file.
     fn snapshot(&self) -> impl Future<Output = Result<SnapshotFile, Error>> + Send;
@@ -376,21 +379,25 @@ pub trait Upkeep: Permissions {
     /// Rewrites the local files to reclaim space.
     fn defragment(&self) -> impl Future<Output = Result<(), Error>> + Send;
     /// Validates, enables or cancels a downgrade to the previous release. Returns the cluster version, such as "3.7".
-    fn downgrade(&self, r: DowngradeRequest) -> impl Future<Output = Result<String, Error>> + Send;
+    fn downgrade(
+        &self,
+        request: DowngradeRequest,
+    ) -> impl Future<Output = Result<String, Error>> + Send;
     /// Transfers leadership to `target`; `NotLeader` if this member is not the leader.
     fn move_leader(&self, target: u64) -> impl Future<Output = Result<(), Error>> + Send;
 }
 
 /// All that a client port needs.
-pub trait Services: Keys + Leases + Membership + Upkeep {}
+pub trait Services: Keys + Leases + Membership + Administration {}
 
-impl<B: Keys + Leases + Membership + Upkeep> Services for B {}
+impl<B: Keys + Leases + Membership + Administration> Services for B {}
 
 /// One watch stream. Responses need no cluster ID, member ID or term in their headers.
 pub trait WatchHandle: Send + 'static {
     /// Creates a watcher. The response, or the rejection, comes through [`WatchHandle::next`]. The watcher is canceled
-    /// with [`PERMISSION_DENIED`] when `by` may no longer read its keys. Returns its ID, unless it is rejected.
-    fn create(&mut self, r: WatchCreateRequest, by: WatchPermit) -> Option<i64>;
+    /// with [`PERMISSION_DENIED`] when the permit's user may no longer read its keys. Returns its ID, unless it is
+    /// rejected.
+    fn create(&mut self, request: WatchCreateRequest, permit: WatchPermit) -> Option<i64>;
     /// Whether the stream has a watcher with this ID.
     fn has_watcher(&self, watch_id: i64) -> bool;
     /// Rejects a create request with a reason.

@@ -11,7 +11,7 @@ const TOKEN_KEYS: [&str; 2] = ["token", "authorization"];
 /// What some clients write before a token.
 const BEARER: &str = "Bearer ";
 /// Marks calls from a JSON gateway. Its certificate is the server's own and identifies no user.
-const OF_GATEWAY: &str = "grpcgateway-accept";
+const GATEWAY_MARKER: &str = "grpcgateway-accept";
 
 /// The common name of a verified client certificate. The listener puts it into the request's extensions, if
 /// certificates authenticate users.
@@ -46,16 +46,16 @@ impl Caller {
     }
 
     /// The caller of a call that is answered immediately.
-    pub(crate) fn of<B: Backend, T>(backend: &B, request: &Request<T>) -> Self {
+    pub(crate) fn for_unary<B: Backend, T>(backend: &B, request: &Request<T>) -> Self {
         if backend.needs_credentials() {
-            Self::of_stream(request)
+            Self::for_stream(request)
         } else {
             Self::default()
         }
     }
 
     /// The caller of a stream. Credentials are always read, because authentication may be enabled while it is open.
-    pub(crate) fn of_stream<T>(request: &Request<T>) -> Self {
+    pub(crate) fn for_stream<T>(request: &Request<T>) -> Self {
         let value = |key: &str| request.metadata().get(key).map(|value| value.as_bytes());
         Self::from_metadata(value, request.extensions().get())
     }
@@ -69,7 +69,7 @@ impl Caller {
             Some(token) => Self::with_token(&String::from_utf8_lossy(token)),
             None => Self::default(),
         };
-        let common_name = common_name.filter(|_| value(OF_GATEWAY).is_none());
+        let common_name = common_name.filter(|_| value(GATEWAY_MARKER).is_none());
         caller.common_name = common_name.map(|CommonName(name)| Arc::clone(name));
         caller
     }
@@ -106,22 +106,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_are_read_from_a_call() {
+    fn credentials_are_read_from_metadata_and_certificate() {
         let mut request = Request::new(());
-        assert_eq!(Caller::of_stream(&request), Caller::default());
+        assert_eq!(Caller::for_stream(&request), Caller::default());
         let name = CommonName("ann".into());
         request.extensions_mut().insert(name);
-        assert_eq!(Caller::of_stream(&request).common_name(), Some("ann"));
+        assert_eq!(Caller::for_stream(&request).common_name(), Some("ann"));
         let metadata = request.metadata_mut();
         metadata.insert("authorization", "Bearer a.1".parse().unwrap());
-        assert_eq!(Caller::of_stream(&request).token(), Some("a.1"));
+        assert_eq!(Caller::for_stream(&request).token(), Some("a.1"));
         let metadata = request.metadata_mut();
         metadata.insert("token", "b.2".parse().unwrap());
-        let caller = Caller::of_stream(&request);
+        let caller = Caller::for_stream(&request);
         assert_eq!(caller.token(), Some("b.2"));
         assert!(!format!("{caller:?}").contains("b.2"));
         let metadata = request.metadata_mut();
         metadata.insert("grpcgateway-accept", "x".parse().unwrap());
-        assert_eq!(Caller::of_stream(&request).common_name(), None);
+        assert_eq!(Caller::for_stream(&request).common_name(), None);
     }
 }

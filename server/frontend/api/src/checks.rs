@@ -17,8 +17,8 @@ pub fn range(r: &RangeRequest) -> Result<(), Error> {
     if r.key.is_empty() {
         return Err(Error::EmptyKey);
     }
-    let order = SortOrder::try_from(r.sort_order).is_ok();
-    if order && SortTarget::try_from(r.sort_target).is_ok() {
+    let is_order_valid = SortOrder::try_from(r.sort_order).is_ok();
+    if is_order_valid && SortTarget::try_from(r.sort_target).is_ok() {
         Ok(())
     } else {
         Err(Error::InvalidSortOption)
@@ -59,16 +59,16 @@ pub fn delete_range(r: &DeleteRangeRequest) -> Result<(), Error> {
 /// # Errors
 /// The first check that fails.
 pub fn txn(r: &TxnRequest, max_ops: usize) -> Result<(), Error> {
-    txn_shape(r, max_ops)?;
-    Writes::of(&r.success)?;
-    Writes::of(&r.failure)?;
+    check_txn_operations(r, max_ops)?;
+    Writes::collect(&r.success)?;
+    Writes::collect(&r.failure)?;
     Ok(())
 }
 
 /// A nested transaction may have as many operations as its parent left over.
-fn txn_shape(r: &TxnRequest, max_ops: usize) -> Result<(), Error> {
+fn check_txn_operations(r: &TxnRequest, max_ops: usize) -> Result<(), Error> {
     let ops = r.compare.len().max(r.success.len()).max(r.failure.len());
-    let left = max_ops.checked_sub(ops).ok_or(Error::TooManyOps)?;
+    let remaining_ops = max_ops.checked_sub(ops).ok_or(Error::TooManyOps)?;
     if r.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(Error::EmptyKey);
     }
@@ -77,7 +77,7 @@ fn txn_shape(r: &TxnRequest, max_ops: usize) -> Result<(), Error> {
             Some(Request::RequestRange(r)) => range(r)?,
             Some(Request::RequestPut(r)) => put(r)?,
             Some(Request::RequestDeleteRange(r)) => delete_range(r)?,
-            Some(Request::RequestTxn(r)) => txn_shape(r, left)?,
+            Some(Request::RequestTxn(r)) => check_txn_operations(r, remaining_ops)?,
             // etcd returns this odd error for an empty operation.
             None => return Err(Error::KeyNotFound),
         }
@@ -95,7 +95,7 @@ struct Writes<'a> {
 }
 
 impl<'a> Writes<'a> {
-    fn of(branch: &'a [RequestOp]) -> Result<Self, Error> {
+    fn collect(branch: &'a [RequestOp]) -> Result<Self, Error> {
         let mut writes = Self::default();
         for op in branch {
             if let Some(Request::RequestDeleteRange(r)) = &op.request {
@@ -117,8 +117,8 @@ impl<'a> Writes<'a> {
 
     /// Only one branch of a nested transaction runs, so the two may put the same keys.
     fn add_nested(&mut self, r: &'a TxnRequest) -> Result<(), Error> {
-        let then = Self::of(&r.success)?;
-        let otherwise = Self::of(&r.failure)?;
+        let then = Self::collect(&r.success)?;
+        let otherwise = Self::collect(&r.failure)?;
         for key in &then.puts {
             self.add_put(key, false)?;
         }
@@ -131,15 +131,15 @@ impl<'a> Writes<'a> {
     }
 
     fn add_put(&mut self, key: &'a [u8], may_repeat: bool) -> Result<(), Error> {
-        let repeated = self.puts.contains(key) && !may_repeat;
-        let deletes = |(from, end): &(&[u8], &[u8])| {
+        let is_duplicate = self.puts.contains(key) && !may_repeat;
+        let covers_key = |(start, end): &(&[u8], &[u8])| {
             if end.is_empty() {
-                *from == key
+                *start == key
             } else {
-                *from <= key && key < *end
+                *start <= key && key < *end
             }
         };
-        if repeated || self.deletes.iter().any(deletes) {
+        if is_duplicate || self.deletes.iter().any(covers_key) {
             return Err(Error::DuplicateKey);
         }
         self.puts.insert(key);
@@ -152,6 +152,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+
+    const MAX_OPS: usize = 3;
 
     fn put_op(key: &str) -> RequestOp {
         RequestOp {
@@ -183,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn single_requests_are_checked() {
+    fn invalid_single_requests_are_rejected() {
         let key = Bytes::from_static(b"k");
         let checks = [
             (range(&RangeRequest::default()), Err(Error::EmptyKey)),
@@ -236,30 +238,38 @@ mod tests {
                 Err(Error::EmptyKey),
             ),
         ];
-        for (found, expected) in checks {
-            assert_eq!(found, expected);
+        for (actual, expected) in checks {
+            assert_eq!(actual, expected);
         }
     }
 
     #[test]
-    fn transactions_are_checked() {
+    fn invalid_transactions_are_rejected() {
+        // The columns of `check`: the success branch, the failure branch, and the result.
         let check = |success: Vec<RequestOp>, failure: Vec<RequestOp>, expected| {
             let r = TxnRequest {
                 success,
                 failure,
                 ..TxnRequest::default()
             };
-            assert_eq!(txn(&r, 3), expected, "{r:?}");
+            assert_eq!(txn(&r, MAX_OPS), expected, "{r:?}");
         };
-        let four = |op: fn() -> RequestOp| vec![op(), op(), op(), op()];
+
+        let four_times = |op: fn() -> RequestOp| vec![op(), op(), op(), op()];
         check(vec![], vec![], Ok(()));
-        check(four(|| delete_op("a", "")), vec![], Err(Error::TooManyOps));
+        check(
+            four_times(|| delete_op("a", "")),
+            vec![],
+            Err(Error::TooManyOps),
+        );
         check(vec![RequestOp::default()], vec![], Err(Error::KeyNotFound));
         check(vec![put_op("")], vec![], Err(Error::EmptyKey));
+
         check(vec![put_op("a")], vec![put_op("a")], Ok(()));
         let twice = vec![put_op("a"), put_op("a")];
         check(twice.clone(), vec![], Err(Error::DuplicateKey));
         check(vec![], twice, Err(Error::DuplicateKey));
+
         let deleted = |end| vec![put_op("b"), delete_op("a", end)];
         check(deleted("c"), vec![], Err(Error::DuplicateKey));
         check(deleted("b"), vec![], Ok(()));
@@ -269,14 +279,16 @@ mod tests {
             vec![],
             Ok(()),
         );
+
         // A nested transaction counts toward the limit of its parent.
-        let two = || nested(vec![put_op("x"), put_op("y")], vec![]);
-        check(vec![two()], vec![], Ok(()));
+        let two_puts = || nested(vec![put_op("x"), put_op("y")], vec![]);
+        check(vec![two_puts()], vec![], Ok(()));
         check(
-            vec![two(), delete_op("a", "")],
+            vec![two_puts(), delete_op("a", "")],
             vec![],
             Err(Error::TooManyOps),
         );
+
         let branches = nested(vec![put_op("a")], vec![put_op("a")]);
         check(vec![branches.clone()], vec![], Ok(()));
         check(

@@ -12,7 +12,7 @@ pub(crate) const TIMEOUT: &str = "grpc-timeout";
 pub(crate) fn parse(timeout: &[u8]) -> Option<Instant> {
     let (unit, number) = timeout.split_last()?;
     let number: u64 = str::from_utf8(number).ok()?.parse().ok()?;
-    let limit = match unit {
+    let duration = match unit {
         b'H' => Duration::from_secs(number.saturating_mul(3600)),
         b'M' => Duration::from_secs(number.saturating_mul(60)),
         b'S' => Duration::from_secs(number),
@@ -21,11 +21,11 @@ pub(crate) fn parse(timeout: &[u8]) -> Option<Instant> {
         b'n' => Duration::from_nanos(number),
         _ => return None,
     };
-    Instant::now().checked_add(limit)
+    Instant::now().checked_add(duration)
 }
 
 /// Waits for a call until its deadline. A request that is already in the log is then still applied, but gets no response.
-pub(crate) async fn limit<F: Future>(
+pub(crate) async fn run_until<F: Future>(
     deadline: Option<Instant>,
     call: Pin<&mut F>,
 ) -> Result<F::Output, Status> {
@@ -45,14 +45,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_says_how_long_it_waits() {
-        let left = |text: &str| Some((parse(text.as_bytes())? - Instant::now()).as_secs());
+    fn timeout_header_is_parsed() {
+        let remaining_seconds =
+            |text: &str| Some((parse(text.as_bytes())? - Instant::now()).as_secs());
+        // The clock advances during the call, so the seconds round down by one.
         for (text, seconds) in [("2H", 7199), ("3M", 179), ("9S", 8), ("4500m", 4)] {
-            assert_eq!(left(text), Some(seconds), "{text}");
+            assert_eq!(remaining_seconds(text), Some(seconds), "{text}");
         }
-        assert_eq!(left("10000000u"), Some(9));
+        assert_eq!(remaining_seconds("10000000u"), Some(9));
         for bad in ["", "S", "5", "5s", "-1S", "1.5S"] {
-            assert_eq!(left(bad), None, "{bad}");
+            assert_eq!(remaining_seconds(bad), None, "{bad}");
         }
     }
 }

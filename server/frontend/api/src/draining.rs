@@ -35,12 +35,15 @@ pub fn with_draining(router: Router) -> Router {
 #[derive(Debug)]
 pub(crate) struct DrainingBody {
     body: Body,
-    ended: bool,
+    has_ended: bool,
 }
 
 impl DrainingBody {
     pub fn new(body: Body) -> Self {
-        Self { body, ended: false }
+        Self {
+            body,
+            has_ended: false,
+        }
     }
 }
 
@@ -54,7 +57,7 @@ impl HttpBody for DrainingBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         // An error ends the body.
-        self.ended |= matches!(polled, Poll::Ready(None | Some(Err(_))));
+        self.has_ended |= matches!(polled, Poll::Ready(None | Some(Err(_))));
         polled
     }
 
@@ -69,28 +72,28 @@ impl HttpBody for DrainingBody {
 
 impl Drop for DrainingBody {
     fn drop(&mut self) {
-        if self.ended || self.body.is_end_stream() {
+        if self.has_ended || self.body.is_end_stream() {
             return;
         }
         // Without a runtime the process is exiting.
         if let (Ok(permit), Ok(runtime)) = (DRAINS.try_acquire(), Handle::try_current()) {
             let body = std::mem::take(&mut self.body);
             runtime.spawn(async move {
-                let _room = permit;
+                let _permit = permit;
                 // A stream that is still unfinished is reset.
-                let _ = timeout(MAX_DRAIN_TIME, read(body)).await;
+                let _ = timeout(MAX_DRAIN_TIME, drain(body)).await;
             });
         }
     }
 }
 
-async fn read(mut body: Body) {
-    let mut left = MAX_DRAIN_BYTES;
+async fn drain(mut body: Body) {
+    let mut remaining = MAX_DRAIN_BYTES;
     while let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await
     {
         let length = frame.data_ref().map_or(0, Bytes::len);
-        match left.checked_sub(length) {
-            Some(rest) => left = rest,
+        match remaining.checked_sub(length) {
+            Some(rest) => remaining = rest,
             None => return,
         }
     }
@@ -105,45 +108,46 @@ mod tests {
 
     use super::*;
 
-    type Pieces = mpsc::Sender<Result<Bytes, Infallible>>;
+    type ChunkSender = mpsc::Sender<Result<Bytes, Infallible>>;
 
     /// Drops a body at once, and returns the sender of its chunks.
-    fn dropped() -> Pieces {
-        let (pieces, body) = mpsc::channel(1);
+    fn drop_unread_body() -> ChunkSender {
+        let (chunks, body) = mpsc::channel(1);
         drop(DrainingBody::new(Body::from_stream(ReceiverStream::new(
             body,
         ))));
-        pieces
+        chunks
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_rest_is_read_for_a_while() {
-        let pieces = dropped();
+    async fn dropped_body_is_drained_until_timeout() {
+        let chunks = drop_unread_body();
         for _ in 0..100 {
-            pieces.send(Ok(Bytes::from_static(b"rest"))).await.unwrap();
+            chunks.send(Ok(Bytes::from_static(b"rest"))).await.unwrap();
         }
         let began = Instant::now();
-        pieces.closed().await;
+        chunks.closed().await;
         assert!(began.elapsed() >= MAX_DRAIN_TIME - Duration::from_millis(10));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_more_is_read_than_a_bound() {
-        let (pieces, began) = (dropped(), Instant::now());
-        let piece = Bytes::from(vec![0; 1 << 20]);
+    async fn draining_stops_at_byte_limit() {
+        let chunks = drop_unread_body();
+        let began = Instant::now();
+        let chunk = Bytes::from(vec![0; 1 << 20]);
         let mut sent = 0;
-        while pieces.send(Ok(piece.clone())).await.is_ok() {
-            sent += piece.len();
+        while chunks.send(Ok(chunk.clone())).await.is_ok() {
+            sent += chunk.len();
         }
         assert!(
-            (MAX_DRAIN_BYTES..=MAX_DRAIN_BYTES + 3 * piece.len()).contains(&sent),
+            (MAX_DRAIN_BYTES..=MAX_DRAIN_BYTES + 3 * chunk.len()).contains(&sent),
             "{sent}"
         );
         assert!(began.elapsed() < MAX_DRAIN_TIME);
     }
 
     #[tokio::test]
-    async fn what_has_ended_is_left_alone() {
+    async fn finished_body_is_not_drained() {
         let mut body =
             DrainingBody::new(Body::from_stream(tokio_stream::iter([
                 Ok::<_, Infallible>(Bytes::from_static(b"all")),
@@ -152,7 +156,7 @@ mod tests {
             .await
             .is_some()
         {}
-        assert!(body.ended);
+        assert!(body.has_ended);
         assert!(DrainingBody::new(Body::empty()).is_end_stream());
     }
 }

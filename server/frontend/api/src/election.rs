@@ -17,11 +17,11 @@ use tonic::{Code, Request, Response, Status};
 use crate::{
     Keys, Leases,
     concurrency::{
-        Change, Client, QueueEntry, first, get, get_op, key_of, prefix_of, put_op, range_of,
-        revision_of, unknown_status,
+        Client, Event, QueueEntry, first_in_queue, get, get_op, header_revision, put_op, queue_key,
+        queue_prefix, range_kvs, unknown_status,
     },
     gate,
-    stream::Leaderless,
+    stream::LeaderLoss,
 };
 
 /// Error texts of etcd's server and its Go package.
@@ -29,16 +29,16 @@ const NO_LEADER_KEY: &str = "\"leader\" field must be provided";
 const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER: &str = "election: no leader";
 /// Responses buffered for a slow client. When the buffer is full, observing pauses.
-const WAITING_LEADERS: usize = 1;
+const BUFFERED_RESPONSES: usize = 1;
 
-type Leaders = mpsc::Sender<Result<LeaderResponse, Status>>;
+type LeaderSender = mpsc::Sender<Result<LeaderResponse, Status>>;
 
 pub(crate) struct ElectionService<B>(pub B);
 
 impl<B: Keys + Leases> ElectionService<B> {
     async fn client<T: Sync>(&self, request: &Request<T>) -> Result<Client<B>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
-        Ok(Client::of(&self.0, request))
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        Ok(Client::from_request(&self.0, request))
     }
 }
 
@@ -55,23 +55,28 @@ impl<B: Keys + Leases> Election for ElectionService<B> {
             value,
         } = request.into_inner();
         let lease = client.lease(lease).await?;
-        let prefix = prefix_of(&name);
+        let prefix = queue_prefix(&name);
         // The caller may wait for a long time, so keep only one copy of the name.
         name = prefix.slice(..name.len());
-        let key = key_of(&prefix, lease);
+        let key = queue_key(&prefix, lease);
+
+        // Join the queue, unless the key exists: a create revision of 0 means that it does not.
         let then = vec![put_op(&key, &value, lease)];
-        let stood = client.txn(&key, 0, then, vec![get_op(get(&key))]).await;
-        let stood = stood.map_err(unknown_status)?;
+        let joined = client
+            .txn(&key, 0, then, vec![get_op(get(&key))])
+            .await
+            .map_err(unknown_status)?;
         let mut leader = LeaderKey {
             name,
             key: key.clone(),
-            rev: revision_of(stood.header.as_ref()),
+            rev: header_revision(joined.header.as_ref()),
             lease,
         };
+
         // An existing candidate keeps its place and gets the new value.
-        if let (false, Some(own)) = (stood.succeeded, range_of(&stood, 0).first()) {
-            leader.rev = own.create_revision;
-            if own.value != value
+        if let (false, Some(existing)) = (joined.succeeded, range_kvs(&joined, 0).first()) {
+            leader.rev = existing.create_revision;
+            if existing.value != value
                 && let Err(refusal) = proclaim(&client, &leader, value.clone(), lease).await
             {
                 // Report the first error, not that of the cleanup.
@@ -79,11 +84,12 @@ impl<B: Keys + Leases> Election for ElectionService<B> {
                 return Err(refusal);
             }
         }
-        let header = stood.header;
-        drop((stood.responses, value));
-        let mut place = QueueEntry::new(client, prefix, key, leader.rev);
-        place.wait_turn().await.map_err(unknown_status)?;
-        place.keep_key();
+
+        let header = joined.header;
+        drop((joined.responses, value));
+        let mut entry = QueueEntry::new(client, prefix, key, leader.rev);
+        entry.wait_turn().await.map_err(unknown_status)?;
+        entry.keep_key();
         Ok(Response::new(CampaignResponse {
             header,
             leader: Some(leader),
@@ -108,10 +114,16 @@ impl<B: Keys + Leases> Election for ElectionService<B> {
         request: Request<LeaderRequest>,
     ) -> Result<Response<LeaderResponse>, Status> {
         let client = self.client(&request).await?;
-        let prefix = prefix_of(&request.into_inner().name);
-        let found = client.range(first(&prefix)).await.map_err(unknown_status)?;
-        let leader = found.kvs.into_iter().next();
-        let leader = leader.ok_or_else(|| Status::unknown(NO_LEADER))?;
+        let prefix = queue_prefix(&request.into_inner().name);
+        let found = client
+            .range(first_in_queue(&prefix))
+            .await
+            .map_err(unknown_status)?;
+        let leader = found
+            .kvs
+            .into_iter()
+            .next()
+            .ok_or_else(|| Status::unknown(NO_LEADER))?;
         Ok(Response::new(LeaderResponse {
             header: found.header,
             kv: Some(leader),
@@ -125,24 +137,24 @@ impl<B: Keys + Leases> Election for ElectionService<B> {
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let client = self.client(&request).await?;
-        let leaderless = Leaderless::of(&self.0, request.metadata());
-        let prefix = prefix_of(&request.into_inner().name);
+        let leader_loss = LeaderLoss::new(&self.0, request.metadata());
+        let prefix = queue_prefix(&request.into_inner().name);
         let counted = self
             .0
             .budget()
             .hold_waiting(prefix.len())
             .map_err(|_| unknown_status(state::Error::TooManyRequests))?;
-        let (leaders, receiver) = mpsc::channel(WAITING_LEADERS);
+        let (leaders, receiver) = mpsc::channel(BUFFERED_RESPONSES);
         let stream = observe(client, prefix, leaders.clone());
         tokio::spawn(async move {
             let _counted = counted;
-            let ended = tokio::select! {
+            let status = tokio::select! {
                 () = stream => return,
-                ended = leaderless.wait() => ended,
+                status = leader_loss.wait() => status,
                 () = leaders.closed() => return,
             };
             // The send fails only if the client has disconnected.
-            let _ = leaders.send(Err(ended)).await;
+            let _ = leaders.send(Err(status)).await;
         });
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
@@ -152,8 +164,10 @@ impl<B: Keys + Leases> Election for ElectionService<B> {
         request: Request<ResignRequest>,
     ) -> Result<Response<ResignResponse>, Status> {
         let client = self.client(&request).await?;
-        let leader = request.into_inner().leader;
-        let leader = leader.ok_or_else(|| Status::unknown(NO_LEADER_KEY))?;
+        let leader = request
+            .into_inner()
+            .leader
+            .ok_or_else(|| Status::unknown(NO_LEADER_KEY))?;
         // The lease is unused, as in etcd. So a caller at its limit of leases can resign without one.
         if let Err(status) = client.lease(leader.lease).await
             && status.code() != Code::ResourceExhausted
@@ -161,8 +175,11 @@ impl<B: Keys + Leases> Election for ElectionService<B> {
             return Err(status);
         }
         // Resigning is a no-op for a caller that is not the leader.
-        let left = client.leave_queue(&leader.key, leader.rev).await;
-        let header = left.map_err(unknown_status)?.header;
+        let header = client
+            .leave_queue(&leader.key, leader.rev)
+            .await
+            .map_err(unknown_status)?
+            .header;
         Ok(Response::new(ResignResponse { header }))
     }
 }
@@ -175,10 +192,12 @@ async fn proclaim<B: Keys + Leases>(
     lease: i64,
 ) -> Result<TxnResponse, Status> {
     let then = vec![put_op(&leader.key, &value, lease)];
-    let done = client.txn(&leader.key, leader.rev, then, Vec::new()).await;
-    let done = done.map_err(unknown_status)?;
-    if done.succeeded {
-        Ok(done)
+    let response = client
+        .txn(&leader.key, leader.rev, then, Vec::new())
+        .await
+        .map_err(unknown_status)?;
+    if response.succeeded {
+        Ok(response)
     } else {
         Err(Status::unknown(NOT_LEADER))
     }
@@ -186,22 +205,23 @@ async fn proclaim<B: Keys + Leases>(
 
 /// Streams each leader and each of its values, until the client disconnects or the backend fails. As in etcd, the
 /// stream then ends without an error.
-async fn observe<B: Keys + Leases>(client: Client<B>, prefix: Bytes, leaders: Leaders) {
+async fn observe<B: Keys + Leases>(client: Client<B>, prefix: Bytes, leaders: LeaderSender) {
     let send_leader = async |header: Option<ResponseHeader>, kv: KeyValue| {
         let leader = LeaderResponse {
             header,
             kv: Some(kv),
         };
-        leaders.send(Ok(leader)).await.map_err(|_| Gone)
+        leaders.send(Ok(leader)).await.map_err(|_| ObserveEnded)
     };
-    let until_gone = async || -> Result<(), Gone> {
+
+    let send_until_ended = async || -> Result<(), ObserveEnded> {
         loop {
-            let found = client.range(first(&prefix)).await?;
+            let found = client.range(first_in_queue(&prefix)).await?;
             let (header, leader) = match found.kvs.into_iter().next() {
                 Some(leader) => (found.header, leader),
                 None => {
-                    let since = revision_of(found.header.as_ref());
-                    let put = first_put(&client, &prefix, since).await?;
+                    let start_revision = header_revision(found.header.as_ref());
+                    let put = wait_for_first_put(&client, &prefix, start_revision).await?;
                     let header = put.header.map(|header| ResponseHeader {
                         // The revision of this leader's event, not of the whole batch.
                         revision: put.kv.mod_revision,
@@ -210,43 +230,45 @@ async fn observe<B: Keys + Leases>(client: Client<B>, prefix: Bytes, leaders: Le
                     (header, put.kv)
                 }
             };
-            let (key, since) = (leader.key.clone(), revision_of(header.as_ref()) + 1);
+
+            let key = leader.key.clone();
+            let start_revision = header_revision(header.as_ref()) + 1;
             send_leader(header, leader).await?;
-            let mut changes = client.watch(&key, Bytes::new(), since).await?;
-            'leads: loop {
-                for change in changes.next().await? {
-                    if change.kind == EventType::Delete {
-                        break 'leads;
+            let mut events = client.watch(&key, Bytes::new(), start_revision).await?;
+            'leadership: loop {
+                for event in events.next().await? {
+                    if event.kind == EventType::Delete {
+                        break 'leadership;
                     }
-                    send_leader(change.header, change.kv).await?;
+                    send_leader(event.header, event.kv).await?;
                 }
             }
         }
     };
     // The client gets no error.
-    let _ = until_gone().await;
+    let _ = send_until_ended().await;
 }
 
 /// Observing has ended: the client disconnected, or the backend returned an error.
-struct Gone;
+struct ObserveEnded;
 
-impl From<state::Error> for Gone {
+impl From<state::Error> for ObserveEnded {
     fn from(_: state::Error) -> Self {
         Self
     }
 }
 
 /// Waits for the first key of a prefix.
-async fn first_put<B: Keys + Leases>(
+async fn wait_for_first_put<B: Keys + Leases>(
     client: &Client<B>,
     prefix: &Bytes,
-    since: i64,
-) -> Result<Change, state::Error> {
-    let mut changes = client.watch_prefix(prefix, since).await?;
+    start_revision: i64,
+) -> Result<Event, state::Error> {
+    let mut events = client.watch_prefix(prefix, start_revision).await?;
     loop {
-        let changes = changes.next().await?;
-        let put = |change: &Change| change.kind == EventType::Put;
-        if let Some(put) = changes.into_iter().find(put) {
+        let events = events.next().await?;
+        let is_put = |event: &Event| event.kind == EventType::Put;
+        if let Some(put) = events.into_iter().find(is_put) {
             return Ok(put);
         }
     }

@@ -33,48 +33,55 @@ impl Requirements {
         }
     }
 
-    pub fn of(metadata: &MetadataMap) -> Self {
+    pub fn from_metadata(metadata: &MetadataMap) -> Self {
         let value = |key| metadata.get(key).map(|value| value.as_bytes());
         Self::new(value(HAS_LEADER), value(API_VERSION))
     }
 }
 
-/// Like [`admit`], with the metadata of a call.
-pub(crate) async fn admit_call<B: Backend>(
+/// Like [`admit`], for a call that a learner rejects.
+pub(crate) async fn admit_on_voter<B: Backend>(
     backend: &B,
     metadata: &MetadataMap,
-    on_learners: bool,
 ) -> Result<(), Status> {
-    admit(backend, Requirements::of(metadata), on_learners).await
+    admit(backend, Requirements::from_metadata(metadata), false).await
 }
 
-/// Admits or rejects a call. `on_learners` is whether a learner may serve it.
+/// Like [`admit`], for a call that a learner serves too.
+pub(crate) async fn admit_on_any_member<B: Backend>(
+    backend: &B,
+    metadata: &MetadataMap,
+) -> Result<(), Status> {
+    admit(backend, Requirements::from_metadata(metadata), true).await
+}
+
+/// Admits or rejects a call. `runs_on_learners` is whether a learner may serve it.
 ///
 /// A promotion applies to all calls that begin after it was acknowledged. So a learner catches up with the leader
 /// before it rejects a call.
 pub(crate) async fn admit<B: Backend>(
     backend: &B,
     requirements: Requirements,
-    on_learners: bool,
+    runs_on_learners: bool,
 ) -> Result<(), Status> {
-    let mut standing = backend.member_state();
-    if standing.is_learner && !on_learners {
-        if standing.leader != 0 {
+    let mut member = backend.member_state();
+    if member.is_learner && !runs_on_learners {
+        if member.leader != 0 {
             // Boxed: few calls get here, but the future would enlarge all of them.
             let caught_up = Box::pin(timeout(PROMOTION_TIMEOUT, backend.wait_linearizable()));
             // On a timeout the member still counts as a learner.
             let _ = caught_up.await;
-            standing = backend.member_state();
+            member = backend.member_state();
         }
-        if standing.is_learner {
-            return Err(status::of(Error::NotSupportedForLearner));
+        if member.is_learner {
+            return Err(status::from(Error::NotSupportedForLearner));
         }
     }
     if requirements.has_invalid_version {
-        return Err(status::of(Error::InvalidClientApiVersion));
+        return Err(status::from(Error::InvalidClientApiVersion));
     }
-    if requirements.needs_leader && standing.leader == 0 {
-        return Err(status::of(Error::NoLeader));
+    if requirements.needs_leader && member.leader == 0 {
+        return Err(status::from(Error::NoLeader));
     }
     Ok(())
 }

@@ -21,7 +21,9 @@ fn go_status(message: &str) -> Option<Status> {
     let between = |begin, end| message.strip_prefix(begin)?.strip_suffix(end);
     let exhausted = |text| Some(Status::new(Code::ResourceExhausted, text));
     let too_long = between("Error, decoded message length too large: found ", " bytes");
-    if let Some((found, limit)) = too_long.and_then(|of| of.split_once(" bytes, the limit is: ")) {
+    if let Some((found, limit)) =
+        too_long.and_then(|numbers| numbers.split_once(" bytes, the limit is: "))
+    {
         return exhausted(format!(
             "grpc: received message larger than max ({found} vs. {limit})"
         ));
@@ -46,9 +48,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_tonics_refusals_are_rewritten() {
+    fn only_tonic_errors_are_rewritten() {
         let go_status = |text| go_status(text).map(|status| status.message().to_owned());
-        for (tonics, expected) in [
+        for (tonic_text, expected) in [
             (
                 "Error, decoded message length too large: found 9 bytes, the limit is: 5 bytes",
                 "grpc: received message larger than max (9 vs. 5)",
@@ -62,7 +64,7 @@ mod tests {
                 "grpc: Decompressor is not installed for grpc-encoding \"br\"",
             ),
         ] {
-            assert_eq!(go_status(tonics).as_deref(), Some(expected));
+            assert_eq!(go_status(tonic_text).as_deref(), Some(expected));
         }
         assert_eq!(go_status("etcdserver: no leader"), None);
     }

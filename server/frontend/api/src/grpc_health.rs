@@ -1,5 +1,5 @@
 //! The gRPC health service, for kubelets and load balancers. It knows only the empty service name, which means the
-//! whole server.
+//! whole server. `/health`, `/livez` and `/readyz` are in `http_health.rs`.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use crate::{Backend, gate, stream::Leaderless};
+use crate::{Backend, gate, stream::LeaderLoss};
 
 /// How often a health watch polls the status.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct HealthService<B>(pub B);
 
 impl<B: Backend> HealthService<B> {
-    fn of(&self, service: &str) -> ServingStatus {
+    fn serving_status(&self, service: &str) -> ServingStatus {
         match (service.is_empty(), self.0.is_serving()) {
             (false, _) => ServingStatus::ServiceUnknown,
             (true, true) => ServingStatus::Serving,
@@ -40,8 +40,8 @@ impl<B: Backend> Health for HealthService<B> {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
-        match self.of(&request.get_ref().service) {
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        match self.serving_status(&request.get_ref().service) {
             ServingStatus::ServiceUnknown => Err(Status::not_found("unknown service")),
             status => Ok(Response::new(health_response(status))),
         }
@@ -51,8 +51,8 @@ impl<B: Backend> Health for HealthService<B> {
         &self,
         request: Request<HealthListRequest>,
     ) -> Result<Response<HealthListResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
-        let statuses = HashMap::from([(String::new(), health_response(self.of("")))]);
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        let statuses = HashMap::from([(String::new(), health_response(self.serving_status("")))]);
         Ok(Response::new(HealthListResponse { statuses }))
     }
 
@@ -62,16 +62,16 @@ impl<B: Backend> Health for HealthService<B> {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
-        let leaderless = Leaderless::of(&self.0, request.metadata());
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        let leader_loss = LeaderLoss::new(&self.0, request.metadata());
         let service = request.into_inner().service;
         let health = Self(self.0.clone());
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
-            let changes = async {
+            let send_changes = async {
                 let mut last = None;
                 loop {
-                    let status = health.of(&service);
+                    let status = health.serving_status(&service);
                     if last != Some(status)
                         && sender.send(Ok(health_response(status))).await.is_err()
                     {
@@ -81,13 +81,13 @@ impl<B: Backend> Health for HealthService<B> {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
-            let ended = tokio::select! {
-                () = changes => return,
+            let status = tokio::select! {
+                () = send_changes => return,
                 () = sender.closed() => return,
-                ended = leaderless.wait() => ended,
+                status = leader_loss.wait() => status,
             };
             // The send fails only if the client has disconnected.
-            let _ = sender.send(Err(ended)).await;
+            let _ = sender.send(Err(status)).await;
         });
         Ok(Response::new(ReceiverStream::new(receiver)))
     }

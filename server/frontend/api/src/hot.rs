@@ -1,4 +1,4 @@
-//! The short way for Range, Put, DeleteRange and Txn: from raw headers and bytes to an encoded reply, without the router,
+//! The fast path for Range, Put, DeleteRange and Txn: from raw bytes to an encoded reply, without the router,
 //! tonic and a task. It takes only calls that arrived whole, uncompressed and well-formed. The router reports what is
 //! wrong with all others.
 
@@ -21,7 +21,7 @@ use crate::{
     interceptor::{ON_BEHALF_OF, Source},
     kv::{KvCall, KvRequest, KvService},
     layer::is_grpc_type,
-    messages::PREFIX,
+    messages::PREFIX_BYTES,
     meter::MeteredCall,
     methods::OK,
 };
@@ -49,7 +49,7 @@ pub trait HotCalls: Send + Sync {
     fn call(&self, head: &Head, body: &Bytes, origin: Origin<'_>) -> Option<HotCall>;
 }
 
-type Start<B> = fn(&B, &Head, &Bytes, Origin<'_>) -> Option<HotCall>;
+type StartCall<B> = fn(&B, &Head, &Bytes, Origin<'_>) -> Option<HotCall>;
 
 impl<B: Keys> HotCalls for KvService<B> {
     fn is_hot(&self, head: &Head) -> bool {
@@ -61,7 +61,7 @@ impl<B: Keys> HotCalls for KvService<B> {
     }
 }
 
-fn find_method<B: Keys>(head: &Head) -> Option<Start<B>> {
+fn find_method<B: Keys>(head: &Head) -> Option<StartCall<B>> {
     match head.path().strip_prefix(SERVICE_PATH)? {
         _ if head.method() != b"POST" => None,
         b"Range" => Some(start::<B, RangeRequest>),
@@ -88,7 +88,9 @@ where
     if !content_type.is_some_and(is_grpc_type) {
         return None;
     }
-    let (&[compressed, length @ ..], message) = body.split_first_chunk::<PREFIX>()?;
+
+    // Only one complete, uncompressed message qualifies.
+    let (&[compressed, length @ ..], message) = body.split_first_chunk::<PREFIX_BYTES>()?;
     let length = u32::from_be_bytes(length);
     if encoding.is_some() || compressed != 0 || length as usize != message.len() {
         return None;
@@ -97,7 +99,8 @@ where
     if backend.interceptor().is_some() && find_values(head, [ON_BEHALF_OF])[0].is_some() {
         return None;
     }
-    let request = Q::decode(body.slice(PREFIX..)).ok()?;
+    let request = Q::decode(body.slice(PREFIX_BYTES..)).ok()?;
+
     let caller = if backend.needs_credentials() {
         Caller::from_metadata(|key| find_values(head, [key])[0], origin.common_name)
     } else {
@@ -120,14 +123,15 @@ where
         remote: origin.remote,
         source,
     };
+
     let meter = backend.meter();
-    let mut metered = MeteredCall::begin(meter.clone(), Q::POSITION, version, deadline);
-    meter.count_received(Q::POSITION, 1, length.into());
+    let mut metered = MeteredCall::begin(meter.clone(), Q::METHOD_INDEX, version, deadline);
+    meter.count_received(Q::METHOD_INDEX, 1, length.into());
     let backend = backend.clone();
     Some(Box::pin(async move {
         let reply = std::pin::pin!(call.serve(&backend, request));
-        let reply = deadline::limit(deadline, reply).await.flatten();
-        match reply.and_then(measure) {
+        let reply = deadline::run_until(deadline, reply).await.flatten();
+        match reply.and_then(check_length) {
             Ok((reply, length)) => {
                 metered.count_sent(1, length as u64);
                 metered.set_code(OK);
@@ -153,7 +157,7 @@ fn find_values<'a, const N: usize>(head: &'a Head, names: [&str; N]) -> [Option<
 }
 
 /// A reply with its encoded length.
-fn measure<R: Message>(reply: R) -> Result<(R, usize), Status> {
+fn check_length<R: Message>(reply: R) -> Result<(R, usize), Status> {
     match reply.encoded_len() {
         length @ ..=MAX_RESPONSE_BYTES => Ok((reply, length)),
         length => Err(Status::resource_exhausted(format!(
@@ -173,7 +177,7 @@ fn to_error(status: &Status) -> HotReply {
 trait Reply: Message + Sized + Send {
     /// The gRPC message, whose content has `length` bytes.
     fn into_parts(self, length: usize) -> [Bytes; 3] {
-        join(&self, length)
+        into_single_part(&self, length)
     }
 }
 
@@ -184,7 +188,7 @@ impl Reply for TxnResponse {}
 impl Reply for RangeResponse {
     fn into_parts(self, length: usize) -> [Bytes; 3] {
         if self.kvs.byte_len() < MIN_SHARED_BYTES {
-            return join(&self, length);
+            return into_single_part(&self, length);
         }
         // A message is the concatenation of its fields.
         let before = Self {
@@ -201,14 +205,14 @@ impl Reply for RangeResponse {
     }
 }
 
-fn join(message: &impl Message, length: usize) -> [Bytes; 3] {
-    let whole = encode_after_prefix(message, length, length);
-    [whole, Bytes::new(), Bytes::new()]
+fn into_single_part(message: &impl Message, length: usize) -> [Bytes; 3] {
+    let encoded = encode_after_prefix(message, length, length);
+    [encoded, Bytes::new(), Bytes::new()]
 }
 
 /// Encodes `start`, which has `start_length` bytes, as the beginning of a gRPC message of `length` bytes.
 fn encode_after_prefix(start: &impl Message, start_length: usize, length: usize) -> Bytes {
-    let mut bytes = Vec::with_capacity(PREFIX + start_length);
+    let mut bytes = Vec::with_capacity(PREFIX_BYTES + start_length);
     bytes.put_u8(0);
     bytes.put_u32(length as u32);
     start.encode_raw(&mut bytes);
@@ -222,10 +226,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parts_of_a_list_are_its_usual_encoding() {
-        for (value, is_split) in [(10, false), (MIN_SHARED_BYTES, true)] {
+    fn split_range_reply_matches_usual_encoding() {
+        for (value_bytes, is_split) in [(10, false), (MIN_SHARED_BYTES, true)] {
             let kv = KeyValue {
-                value: vec![7; value].into(),
+                value: vec![7; value_bytes].into(),
                 ..KeyValue::default()
             };
             let reply = RangeResponse {

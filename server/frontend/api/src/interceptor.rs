@@ -75,8 +75,8 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// The source of a call through the router. `None` without a interceptor.
-    pub fn of<B: Permissions, T>(backend: &B, request: &Request<T>) -> Option<Box<Self>> {
+    /// The source of a call through the router. `None` without an interceptor.
+    pub fn from_request<B: Permissions, T>(backend: &B, request: &Request<T>) -> Option<Box<Self>> {
         backend.interceptor()?;
         let forwarded = request.extensions().get::<Forwarded>();
         let connection = forwarded.map_or(request.extensions(), |forwarded| &forwarded.0);
@@ -87,7 +87,7 @@ impl Source {
             Some(String::from_utf8_lossy(&name).into_owned())
         });
         Some(Box::new(Self {
-            caller: Caller::of_stream(request),
+            caller: Caller::for_stream(request),
             remote: connection.get().copied(),
             certificate: connection.get().cloned(),
             is_rest: forwarded.is_some(),
@@ -96,12 +96,12 @@ impl Source {
         }))
     }
 
-    /// Whose account the call counts for.
+    /// The account that the call counts for.
     fn subject(&self, user: Option<&str>) -> Subject {
         let certificate = self.certificate.as_ref().map(|name| name.0.clone());
         match user.map(Arc::from).or(certificate) {
             Some(name) => Subject::User(name),
-            None => Subject::Address(self.remote.map(|of| of.0.ip().to_canonical())),
+            None => Subject::Address(self.remote.map(|remote| remote.0.ip().to_canonical())),
         }
     }
 
@@ -112,28 +112,33 @@ impl Source {
         backend: &B,
         grant: impl Future<Output = Result<i64, Status>>,
     ) -> Result<i64, Status> {
-        let Some(limiter) = backend.interceptor().and_then(|of| of.limiter.as_ref()) else {
+        let Some(limiter) = backend
+            .interceptor()
+            .and_then(|interceptor| interceptor.limiter.as_ref())
+        else {
             return grant.await;
         };
         let user = backend.user_name(&self.caller).await;
-        let held = limiter.client(self.subject(user.as_deref())).hold_lease();
-        let held = held.map_err(|refused| refusal::to_status(&refused))?;
+        let held = limiter
+            .client(self.subject(user.as_deref()))
+            .hold_lease()
+            .map_err(|refused| refusal::to_status(&refused))?;
         let id = grant.await?;
         limiter.leases().insert(id, held);
         Ok(id)
     }
 }
 
-/// A intercepted call. It is recorded when it is dropped, so also when its client leaves: the write may still be applied.
+/// An intercepted call. It is recorded when it is dropped, also after a disconnect: the write may still be applied.
 pub(crate) struct Call {
     interceptor: Interceptor,
     source: Box<Source>,
-    /// The position in [`METHODS`].
+    /// The index in [`METHODS`].
     method: usize,
     description: Description,
     user: Option<String>,
     began: Instant,
-    /// Whether it was admitted, and is not a stranger's.
+    /// Whether it was admitted, and its caller is authenticated, if that is required.
     may_have_effect: bool,
     permit: Option<Permit>,
     /// What its new lease or watcher counts for.
@@ -143,7 +148,7 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Waits until a call may run. `None` without a interceptor.
+    /// Waits until a call may run. `None` without an interceptor.
     ///
     /// # Errors
     /// A limit refuses it, or its record could be lost.
@@ -168,7 +173,7 @@ impl Call {
             held: Vec::new(),
             outcome: None,
         });
-        // Boxed: the future would enlarge all calls, also without a interceptor.
+        // Boxed: the future would enlarge all calls, also without an interceptor.
         match Box::pin(call.admit(backend, request.encoded_len())).await {
             Ok(()) => Ok(Some(call)),
             Err(status) => {
@@ -184,13 +189,18 @@ impl Call {
         if !self.description.is_login {
             self.user = backend.user_name(&self.source.caller).await;
         }
-        let is_cheap =
-            |(id, keys): (i64, bool)| !keys || backend.has_few_keys(id, SMALL_LEASE_KEYS);
+        let is_cheap_lease_read = |(id, lists_keys): (i64, bool)| {
+            !lists_keys || backend.has_few_keys(id, SMALL_LEASE_KEYS)
+        };
         if let Some(limiter) = self.interceptor.limiter.clone()
-            && !self.description.inspected.is_some_and(is_cheap)
+            && !self
+                .description
+                .inspected_lease
+                .is_some_and(is_cheap_lease_read)
         {
-            let admitted = self.wait_for_limits(backend, &limiter, bytes).await;
-            admitted.map_err(|refused| refusal::to_status(&refused))?;
+            self.wait_for_limits(backend, &limiter, bytes)
+                .await
+                .map_err(|refused| refusal::to_status(&refused))?;
         }
         let audit = self.interceptor.audit.as_ref();
         if audit.is_some_and(|audit| self.is_recorded(audit) && audit.must_refuse()) {
@@ -210,29 +220,35 @@ impl Call {
         limiter: &Limiter,
         bytes: usize,
     ) -> Result<(), limiter::Refusal> {
-        let (description, user) = (&self.description, self.user.as_deref());
+        let description = &self.description;
+        let user = self.user.as_deref();
         // A caller cannot use up, or learn the size of, a prefix that it has no permission for.
-        let under = |prefix: &[u8], operation: &Operation| {
+        let counts_for = |prefix: &[u8], operation: &Operation| {
             let is_write = operation.is_write();
             overlaps(operation, prefix)
                 && backend.is_permitted(user, is_write, &operation.key, &operation.range_end)
         };
+
         let operations = &description.operations;
         let growth = |prefix: &[u8]| {
             let puts = operations
                 .iter()
-                .filter(|of| of.value.is_some() && under(prefix, of));
-            growth_of(backend, puts)
+                .filter(|operation| operation.value.is_some() && counts_for(prefix, operation));
+            added_bytes(backend, puts)
         };
-        let scans = description.scans.iter();
-        let scanned = scans.map(|of| {
+        let scanned = description.scans.iter().map(|scan| {
             backend
-                .key_count_at_most(&of.key, &of.range_end)
-                .min(of.max_keys)
+                .key_count_at_most(&scan.key, &scan.range_end)
+                .min(scan.max_keys)
         });
+
         let demand = Demand {
             client: limiter.client(self.source.subject(user)),
-            prefixes: limiter.prefixes(|prefix| operations.iter().any(|of| under(prefix, of))),
+            prefixes: limiter.prefixes(|prefix| {
+                operations
+                    .iter()
+                    .any(|operation| counts_for(prefix, operation))
+            }),
             bytes,
             operations: operations.len(),
             scanned_keys: scanned.sum(),
@@ -242,9 +258,10 @@ impl Call {
             growth: &growth,
         };
         let permit = limiter.admit(demand).await?;
+
         let is_watch = operations
             .first()
-            .is_some_and(|of| of.kind == OperationKind::Watch);
+            .is_some_and(|operation| operation.kind == OperationKind::Watch);
         let held: Result<Vec<Held>, _> = if is_watch {
             permit.accounts().map(Account::hold_watch).collect()
         } else if description.is_grant {
@@ -259,8 +276,11 @@ impl Call {
 
     /// The accounts that the responses of a stream count for: the caller's, then those of prefixes.
     pub fn accounts(&self) -> Vec<Arc<Account>> {
-        let accounts = self.permit.iter().flat_map(Permit::accounts);
-        accounts.cloned().collect()
+        self.permit
+            .iter()
+            .flat_map(Permit::accounts)
+            .cloned()
+            .collect()
     }
 
     /// Ends the call. A new watcher counts until the result is dropped.
@@ -270,7 +290,7 @@ impl Call {
         }
         let reply = reply.map_err(|status| (status.code(), status.message().to_owned()));
         if let Ok(reply) = reply {
-            reply.amend(&mut self.description);
+            reply.add_to_description(&mut self.description);
             if let (Some(limiter), Some(id)) = (&self.interceptor.limiter, self.description.lease) {
                 match self.held.pop() {
                     Some(held) => limiter.leases().insert(id, held),
@@ -306,6 +326,7 @@ impl Drop for Call {
                 0,
             ),
         };
+
         let (service, method, _) = METHODS[self.method];
         audit.record(&Record {
             user: self.user.as_deref(),
@@ -328,29 +349,29 @@ impl Drop for Call {
 
 /// Whether an operation can use a key with this prefix.
 fn overlaps(operation: &Operation, prefix: &[u8]) -> bool {
-    let (key, end) = (&operation.key[..], &operation.range_end[..]);
+    let key = &operation.key[..];
+    let end = &operation.range_end[..];
     key.starts_with(prefix) || (key < prefix && (end == b"\0" || end > prefix))
 }
 
 /// The bytes that puts can add. A key that is in both branches of a transaction counts once. A value that does not grow
 /// adds none, so it can be written at the limit.
-fn growth_of<'a, B: Permissions>(backend: &B, puts: impl Iterator<Item = &'a Operation>) -> u64 {
-    let length = |put: &'a Operation| {
+fn added_bytes<'a, B: Permissions>(backend: &B, puts: impl Iterator<Item = &'a Operation>) -> u64 {
+    let key_and_length = |put: &'a Operation| {
         (
             &put.key[..],
             put.value.as_ref().map_or(0, |value| value.len()),
         )
     };
-    let mut puts: Vec<(&[u8], usize)> = puts.map(length).collect();
+    let mut puts: Vec<(&[u8], usize)> = puts.map(key_and_length).collect();
     puts.sort_unstable_by(|a, b| b.cmp(a));
     puts.dedup_by_key(|(key, _)| *key);
-    let growth = puts
-        .into_iter()
+    puts.into_iter()
         .map(|(key, length)| match backend.value_length(key) {
-            Some(before) => length.saturating_sub(before),
+            Some(old_length) => length.saturating_sub(old_length),
             None => key.len() + length + KEY_OVERHEAD,
-        });
-    growth.sum::<usize>() as u64
+        })
+        .sum::<usize>() as u64
 }
 
 #[cfg(test)]
@@ -360,7 +381,7 @@ mod tests {
     use super::{description::operation, *};
 
     #[test]
-    fn a_limit_shortens_a_scan_only_in_the_order_of_keys_and_without_a_filter() {
+    fn limit_shortens_only_unfiltered_scans_in_key_order() {
         let scanned = |change: fn(&mut RangeRequest)| {
             let mut request = RangeRequest {
                 range_end: "z".into(),
@@ -379,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_counts_for_each_prefix_that_it_overlaps() {
+    fn range_counts_for_overlapping_prefixes() {
         for (key, end, expected) in [
             ("b/1", "", true),
             ("b/", "b0", true),

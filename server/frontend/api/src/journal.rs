@@ -6,7 +6,7 @@ use proto::cairnpb::{FollowRequest, FollowResponse, journal_server::Journal};
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status};
 
-use crate::{Upkeep, backend::JournalError, caller::Caller, gate, status};
+use crate::{Administration, backend::JournalError, caller::Caller, gate, status};
 
 /// The metadata key that gives the log's first index to a reader that is too far behind.
 const FIRST_INDEX: &str = "cairn-first-index";
@@ -16,21 +16,25 @@ pub(crate) struct JournalService<B>(pub B);
 type Responses = Pin<Box<dyn Stream<Item = Result<FollowResponse, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl<B: Upkeep> Journal for JournalService<B> {
+impl<B: Administration> Journal for JournalService<B> {
     type FollowStream = Responses;
 
     async fn follow(&self, request: Request<FollowRequest>) -> Result<Response<Responses>, Status> {
-        gate::admit_call(&self.0, request.metadata(), true).await?;
-        let caller = Caller::of_stream(&request);
-        self.0.require_root(&caller).await.map_err(status::of)?;
-        let responses = self.0.journal(request.into_inner().after).await;
-        let responses = responses.map_err(to_status)?;
+        gate::admit_on_any_member(&self.0, request.metadata()).await?;
+        let caller = Caller::for_stream(&request);
+        self.0.require_root(&caller).await.map_err(status::from)?;
+        let responses = self
+            .0
+            .journal(request.into_inner().after)
+            .await
+            .map_err(to_status)?;
         let backend = self.0.clone();
         let responses = ReceiverStream::new(responses).then(move |response| {
-            let (backend, caller) = (backend.clone(), caller.clone());
+            let backend = backend.clone();
+            let caller = caller.clone();
             async move {
                 // Check for each response, so that revoking the role ends the stream.
-                backend.require_root(&caller).await.map_err(status::of)?;
+                backend.require_root(&caller).await.map_err(status::from)?;
                 response.map_err(to_status)
             }
         });
@@ -38,9 +42,9 @@ impl<B: Upkeep> Journal for JournalService<B> {
     }
 }
 
-fn to_status(why: JournalError) -> Status {
-    let text = why.to_string();
-    match why {
+fn to_status(error: JournalError) -> Status {
+    let text = error.to_string();
+    match error {
         JournalError::Gone(first) => {
             let mut status = Status::out_of_range(text);
             status.metadata_mut().insert(FIRST_INDEX, first.into());
@@ -49,6 +53,6 @@ fn to_status(why: JournalError) -> Status {
         JournalError::OtherHistory(_) => Status::failed_precondition(text),
         JournalError::Empty => Status::unavailable(text),
         JournalError::Busy(_) => Status::resource_exhausted(text),
-        JournalError::Failed(error) => status::of(error),
+        JournalError::Failed(error) => status::from(error),
     }
 }

@@ -17,17 +17,17 @@ use crate::{
     gate::{self, Requirements},
     interceptor::{Call, Describe, Outcome, Source},
     methods, range_stream,
-    slow::{Clock, LoggedRequest},
+    slow::{CallTimer, LoggedRequest},
     status,
 };
 
 const SERVICE: &str = "etcdserverpb.KV";
 /// The methods that log slow requests themselves.
 pub(crate) const SELF_LOGGING: [usize; 4] = [
-    RangeRequest::POSITION,
-    PutRequest::POSITION,
-    DeleteRangeRequest::POSITION,
-    TxnRequest::POSITION,
+    RangeRequest::METHOD_INDEX,
+    PutRequest::METHOD_INDEX,
+    DeleteRangeRequest::METHOD_INDEX,
+    TxnRequest::METHOD_INDEX,
 ];
 
 pub(crate) struct KvService<B>(pub B);
@@ -69,11 +69,14 @@ impl<B: Keys> Kv for KvService<B> {
         &self,
         request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
-        let caller = Caller::of(&self.0, &request);
-        self.0.require_root(&caller).await.map_err(status::of)?;
-        let response = self.0.compact(&caller, request.into_inner()).await;
-        let mut response = response.map_err(status::of)?;
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        let caller = Caller::for_unary(&self.0, &request);
+        self.0.require_root(&caller).await.map_err(status::from)?;
+        let mut response = self
+            .0
+            .compact(&caller, request.into_inner())
+            .await
+            .map_err(status::from)?;
         status::fill_header(&self.0, &mut response.header);
         Ok(Response::new(response))
     }
@@ -82,13 +85,14 @@ impl<B: Keys> Kv for KvService<B> {
 impl<B: Keys> KvService<B> {
     async fn serve<Q: KvRequest>(&self, request: Request<Q>) -> Result<Response<Q::Reply>, Status> {
         let mut call = KvCall {
-            requirements: Requirements::of(request.metadata()),
-            caller: Caller::of(&self.0, &request),
+            requirements: Requirements::from_metadata(request.metadata()),
+            caller: Caller::for_unary(&self.0, &request),
             remote: request.extensions().get().copied(),
-            source: Source::of(&self.0, &request),
+            source: Source::from_request(&self.0, &request),
         };
-        let reply = call.serve(&self.0, request.into_inner()).await;
-        reply.map(Response::new)
+        call.serve(&self.0, request.into_inner())
+            .await
+            .map(Response::new)
     }
 }
 
@@ -110,10 +114,10 @@ impl KvCall {
     ) -> Result<Q::Reply, Status> {
         let call = match self.source.take() {
             None => None,
-            source => Call::begin(backend, source, Q::POSITION, &request).await?,
+            source => Call::begin(backend, source, Q::METHOD_INDEX, &request).await?,
         };
         // A wait for a limit does not make the request slow.
-        let clock = Clock::of(backend.limits().slow, self.remote);
+        let timer = CallTimer::start(backend.limits().slow, self.remote);
         let admitted = gate::admit(backend, self.requirements, request.runs_on_learners()).await;
         let mut reply = match admitted {
             // The clone shares keys and values.
@@ -121,13 +125,13 @@ impl KvCall {
                 .clone()
                 .execute(backend, &self.caller)
                 .await
-                .map_err(status::of),
+                .map_err(status::from),
             Err(refusal) => Err(refusal),
         };
         if let Ok(reply) = &mut reply {
             status::fill_header(backend, Q::header(reply));
         }
-        if clock.log_if_slow(&request, &reply) {
+        if timer.log_if_slow(&request, &reply) {
             backend.count_slow_read();
         }
         if let Some(call) = call {
@@ -141,8 +145,8 @@ impl KvCall {
 pub(crate) trait KvRequest:
     LoggedRequest<Reply: Outcome> + Describe + Clone + Send + Sync + 'static
 {
-    /// The position of its method in [`methods::METHODS`].
-    const POSITION: usize;
+    /// The index of its method in [`methods::METHODS`].
+    const METHOD_INDEX: usize;
 
     fn runs_on_learners(&self) -> bool {
         false
@@ -159,7 +163,7 @@ pub(crate) trait KvRequest:
 }
 
 impl KvRequest for RangeRequest {
-    const POSITION: usize = methods::position(SERVICE, "Range");
+    const METHOD_INDEX: usize = methods::index_of(SERVICE, "Range");
 
     fn runs_on_learners(&self) -> bool {
         self.serializable
@@ -176,7 +180,7 @@ impl KvRequest for RangeRequest {
 }
 
 impl KvRequest for PutRequest {
-    const POSITION: usize = methods::position(SERVICE, "Put");
+    const METHOD_INDEX: usize = methods::index_of(SERVICE, "Put");
 
     async fn execute<B: Keys>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
         checks::put(&self)?;
@@ -189,7 +193,7 @@ impl KvRequest for PutRequest {
 }
 
 impl KvRequest for DeleteRangeRequest {
-    const POSITION: usize = methods::position(SERVICE, "DeleteRange");
+    const METHOD_INDEX: usize = methods::index_of(SERVICE, "DeleteRange");
 
     async fn execute<B: Keys>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
         checks::delete_range(&self)?;
@@ -202,7 +206,7 @@ impl KvRequest for DeleteRangeRequest {
 }
 
 impl KvRequest for TxnRequest {
-    const POSITION: usize = methods::position(SERVICE, "Txn");
+    const METHOD_INDEX: usize = methods::index_of(SERVICE, "Txn");
 
     async fn execute<B: Keys>(self, backend: &B, caller: &Caller) -> Result<Self::Reply, Error> {
         checks::txn(&self, backend.limits().max_txn_ops)?;

@@ -28,7 +28,7 @@ use crate::{
     meter::MeteredCall,
     methods::{METHODS, UNARY},
     request_body::RequestBody,
-    slow::Clock,
+    slow::CallTimer,
 };
 
 /// The state of the layer.
@@ -50,8 +50,11 @@ pub(crate) fn is_grpc_type(content_type: &[u8]) -> bool {
 /// etcd's response to a request that is no gRPC call. A web page can make a browser send one with `text/plain`, and it
 /// has not passed the checks of hosts and origins.
 fn refuse_other_protocol<B>(request: &Request<B>) -> Option<Response<Body>> {
-    let content_type = request.headers().get(CONTENT_TYPE);
-    let content_type = content_type.map(HeaderValue::as_bytes).unwrap_or_default();
+    let content_type = request
+        .headers()
+        .get(CONTENT_TYPE)
+        .map(HeaderValue::as_bytes)
+        .unwrap_or_default();
     let (code, status) = if !is_grpc_type(content_type) {
         let found = String::from_utf8_lossy(content_type);
         let message = format!("invalid gRPC request content-type {found:?}");
@@ -86,6 +89,7 @@ pub(crate) async fn run(
     if let Some(refusal) = refuse_other_protocol(&request) {
         return refusal;
     }
+
     let path = request.uri().path();
     let Some(method) = layer.meter.method_of(path) else {
         // The service exists: calls to unknown services do not get here.
@@ -94,31 +98,36 @@ pub(crate) async fn run(
         let message = format!("unknown method {method} for service {service}");
         return Status::unimplemented(message).into_http();
     };
+
     let [timeout, version] = [deadline::TIMEOUT, API_VERSION]
         .map(|name| request.headers().get(name).map(HeaderValue::as_bytes));
     let deadline = timeout.and_then(deadline::parse);
     let is_unary = METHODS[method].2 == UNARY;
-    let logs_slow = is_unary && !kv::SELF_LOGGING.contains(&method);
+    let should_log_slow = is_unary && !kv::SELF_LOGGING.contains(&method);
     let remote = request.extensions().get::<Remote>().copied();
     let meter = Arc::clone(&layer.meter);
+
     // Created before the call, so that it is dropped and counted if the client disconnects.
     let mut call = Call {
         metered: MeteredCall::begin(meter, method, version, deadline),
-        clock: logs_slow.then(|| Clock::of(layer.slow, remote)),
+        timer: should_log_slow.then(|| CallTimer::start(layer.slow, remote)),
         traced: layer.tracer.and_then(|tracer| tracer.call(&request)),
     };
+
     let span = call.traced.as_ref().map(spans::Call::own_span);
     let request =
         request.map(|body| Body::new(RequestBody::new(body, layer.meter, method, &layer.budget)));
-    let answered = span.unwrap_or_default().run(next.run(request));
-    let response = deadline::limit(deadline, pin!(answered)).await;
-    let response = response.unwrap_or_else(Status::into_http);
+    let handled = span.unwrap_or_default().run(next.run(request));
+    let response = deadline::run_until(deadline, pin!(handled))
+        .await
+        .unwrap_or_else(Status::into_http);
     let response = go_errors::use_go_error_text(response);
+
     call.record_outcome(response.headers());
     response.map(|body| {
         Body::new(ResponseBody {
             body,
-            late: deadline
+            deadline_timer: deadline
                 .filter(|_| !is_unary)
                 .map(|deadline| Box::pin(sleep_until(deadline))),
             call,
@@ -131,7 +140,7 @@ pub(crate) async fn run(
 struct Call {
     metered: MeteredCall,
     /// Set if this layer logs the call when it is slow.
-    clock: Option<Clock>,
+    timer: Option<CallTimer>,
     /// Its span, if it is sampled.
     traced: Option<spans::Call>,
 }
@@ -154,9 +163,9 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        if let Some(clock) = &self.clock {
+        if let Some(timer) = &self.timer {
             let (service, method, _) = METHODS[self.metered.method()];
-            clock.end_of(format_args!("/{service}/{method}"));
+            timer.log_method_if_slow(format_args!("/{service}/{method}"));
         }
         if let Some(traced) = &self.traced {
             traced.end(self.metered.code());
@@ -168,7 +177,7 @@ impl Drop for Call {
 struct ResponseBody {
     body: Body,
     /// Ends the body at the client's deadline.
-    late: Option<Pin<Box<Sleep>>>,
+    deadline_timer: Option<Pin<Box<Sleep>>>,
     call: Call,
     messages: Messages,
 }
@@ -190,9 +199,10 @@ impl HttpBody for ResponseBody {
                 self.call.record_outcome(trailers);
             }
         }
-        let late = self.late.as_mut().filter(|_| polled.is_pending());
-        if late.is_some_and(|late| late.as_mut().poll(cx).is_ready()) {
-            self.late = None;
+        let deadline_timer = self.deadline_timer.as_mut().filter(|_| polled.is_pending());
+        if deadline_timer.is_some_and(|deadline_timer| deadline_timer.as_mut().poll(cx).is_ready())
+        {
+            self.deadline_timer = None;
             // Drop the inner body, which ends the handler.
             self.body = Body::empty();
             let mut trailers = HeaderMap::new();

@@ -17,7 +17,7 @@ use crate::{
     Leases, Meter,
     caller::Caller,
     gate, status,
-    stream::{self, Leaderless},
+    stream::{self, LeaderLoss},
 };
 
 pub(crate) struct LeaseService<B>(pub B);
@@ -28,10 +28,13 @@ impl<B: Leases> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
-        let caller = Caller::of(&self.0, &request);
-        let response = self.0.lease_grant(&caller, request.into_inner()).await;
-        let mut response = response.map_err(status::of)?;
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        let caller = Caller::for_unary(&self.0, &request);
+        let mut response = self
+            .0
+            .lease_grant(&caller, request.into_inner())
+            .await
+            .map_err(status::from)?;
         status::fill_header(&self.0, &mut response.header);
         Ok(Response::new(response))
     }
@@ -40,10 +43,10 @@ impl<B: Leases> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
-        let caller = Caller::of(&self.0, &request);
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        let caller = Caller::for_unary(&self.0, &request);
         let response = self.0.lease_revoke(&caller, request.into_inner()).await;
-        let (mut response, revoked) = response.map_err(status::of)?;
+        let (mut response, revoked) = response.map_err(status::from)?;
         status::fill_header(&self.0, &mut response.header);
         let mut response = Response::new(response);
         if self.0.interceptor().is_some() {
@@ -58,11 +61,11 @@ impl<B: Leases> Lease for LeaseService<B> {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
         let renewals = Box::new(Renewals {
             backend: self.0.clone(),
-            caller: Caller::of_stream(&request),
-            leaderless: Leaderless::of(&self.0, request.metadata()).wait().boxed(),
+            caller: Caller::for_stream(&request),
+            leader_loss: LeaderLoss::new(&self.0, request.metadata()).wait().boxed(),
             requests: request.into_inner(),
         });
         let span = spans::this_call();
@@ -81,8 +84,8 @@ impl<B: Leases> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
-        let caller = Caller::of(&self.0, &request);
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        let caller = Caller::for_unary(&self.0, &request);
         let request = request.into_inner();
         let id = request.id;
         let mut response = match self.0.lease_time_to_live(&caller, request).await {
@@ -92,7 +95,7 @@ impl<B: Leases> Lease for LeaseService<B> {
                 ttl: -1,
                 ..LeaseTimeToLiveResponse::default()
             },
-            Err(error) => return Err(status::of(error)),
+            Err(error) => return Err(status::from(error)),
         };
         status::fill_header(&self.0, &mut response.header);
         Ok(Response::new(response))
@@ -102,10 +105,9 @@ impl<B: Leases> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
-        let caller = Caller::of(&self.0, &request);
-        let leases = self.0.lease_leases(&caller).await;
-        let mut response = leases.map_err(status::of)?;
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        let caller = Caller::for_unary(&self.0, &request);
+        let mut response = self.0.lease_leases(&caller).await.map_err(status::from)?;
         status::fill_header(&self.0, &mut response.header);
         Ok(Response::new(response))
     }
@@ -117,19 +119,22 @@ struct Renewals<B> {
     caller: Caller,
     requests: Streaming<LeaseKeepAliveRequest>,
     /// Completes when the stream must end for lack of a leader.
-    leaderless: BoxFuture<'static, Status>,
+    leader_loss: BoxFuture<'static, Status>,
 }
 
 impl<B: Leases> Renewals<B> {
     /// Renews the next lease; `None` after the last. A lease that does not exist gets a response with TTL 0.
     async fn next(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Status> {
-        let (backend, caller, requests) = (&self.backend, &self.caller, &mut self.requests);
-        let unreceived = |status: &Status| {
+        let backend = &self.backend;
+        let caller = &self.caller;
+        let requests = &mut self.requests;
+        let report_error = |status: &Status| {
             let count = Meter::keep_alive_failed;
             stream::report_receive_error(backend, "lease keepalive", count, status);
         };
+
         let renewed = async {
-            let Some(request) = requests.message().await.inspect_err(unreceived)? else {
+            let Some(request) = requests.message().await.inspect_err(report_error)? else {
                 return Ok(None);
             };
             let mut response = LeaseKeepAliveResponse {
@@ -142,14 +147,14 @@ impl<B: Leases> Renewals<B> {
             response.ttl = match Box::pin(backend.lease_keep_alive(caller, request.id)).await {
                 Ok(ttl) => ttl,
                 Err(Error::LeaseNotFound) => 0,
-                Err(error) => return Err(status::of(error)),
+                Err(error) => return Err(status::from(error)),
             };
             Ok(Some(response))
         };
         tokio::select! {
             biased;
             renewed = renewed => renewed,
-            ended = &mut self.leaderless => Err(ended),
+            status = &mut self.leader_loss => Err(status),
         }
     }
 }

@@ -5,8 +5,9 @@
 //!
 //! Must never know: raft, the engine, how the store keeps its rows, or sockets.
 //!
-//! Start reading in `backend.rs`, then [`Edge::router`] and `kv.rs`. `layer.rs` is in front of every service, and
-//! `hot.rs` is the short way for small KV calls. `interceptor.rs` adds limits and the audit stream.
+//! Start reading in `backend.rs`, then [`RouterConfig::router`] and `kv.rs`. `layer.rs` wraps every service, and
+//! `hot.rs` is the fast path for small KV calls. `interceptor.rs` adds limits and the audit stream.
+//! `http_health.rs` serves `/health`, `/livez` and `/readyz`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -25,6 +26,7 @@ mod gate;
 mod go_errors;
 mod grpc_health;
 mod hot;
+mod http_health;
 mod interceptor;
 mod journal;
 mod kv;
@@ -65,7 +67,9 @@ use spans::Tracer;
 use tonic::{Status, codec::CompressionEncoding, service::Routes};
 
 pub use access::{Access, OverTls};
-pub use backend::{Backend, Interception, Keys, Leases, Membership, Permissions, Services, Upkeep};
+pub use backend::{
+    Administration, Backend, Interception, Keys, Leases, Membership, Permissions, Services,
+};
 pub use caller::{Caller, CommonName};
 pub use draining::with_draining;
 pub use endpoints::{error_response, get, versions_json};
@@ -94,7 +98,7 @@ pub enum Serves {
 
 /// The settings of the API layer.
 #[derive(Clone, Debug)]
-pub struct Edge {
+pub struct RouterConfig {
     /// The allowed origins and hosts of HTTP requests.
     pub access: Access,
     /// Whether the JSON gateway is enabled.
@@ -102,10 +106,10 @@ pub struct Edge {
     /// Creates spans for gRPC calls, if tracing is enabled.
     pub tracer: Option<Tracer>,
     /// Additional endpoints for HTTP ports.
-    pub more: Router,
+    pub extra_routes: Router,
 }
 
-impl Edge {
+impl RouterConfig {
     /// The router of a client port.
     ///
     /// # Errors
@@ -115,13 +119,13 @@ impl Edge {
         if serves == Serves::Grpc {
             return Ok(services.fallback(respond_unknown));
         }
-        let mut http = endpoints::client(backend.clone()).merge(self.more.clone());
+        let mut http = endpoints::client_port(backend.clone()).merge(self.extra_routes.clone());
         if self.gateway {
-            let longest = backend.limits().max_request_bytes + REQUEST_OVERHEAD;
-            let called = services.clone().fallback(respond_unknown);
+            let max_message_bytes = backend.limits().max_request_bytes + REQUEST_OVERHEAD;
+            let grpc = services.clone().fallback(respond_unknown);
             let budget = backend.budget().clone();
-            let count = move |body| request_body::count_body(&budget, body);
-            let gateway = Gateway::new(called, longest, count)?;
+            let count_body = move |body| request_body::count_body(&budget, body);
+            let gateway = Gateway::new(grpc, max_message_bytes, count_body)?;
             http = http.merge(gateway.router());
         }
         let http = self
@@ -144,15 +148,16 @@ impl Edge {
 
 /// All gRPC services, wrapped in metrics and tracing.
 fn services<B: Services>(backend: B, tracer: Option<Tracer>) -> Router {
-    let decoding = backend.limits().max_request_bytes + REQUEST_OVERHEAD;
+    let max_request_bytes = backend.limits().max_request_bytes + REQUEST_OVERHEAD;
     macro_rules! limited {
         ($server:ident, $service:expr) => {
             $server::new($service)
-                .max_decoding_message_size(decoding)
+                .max_decoding_message_size(max_request_bytes)
                 .accept_compressed(CompressionEncoding::Gzip)
                 .max_encoding_message_size(MAX_RESPONSE_BYTES)
         };
     }
+
     let mut routes = Routes::builder();
     routes
         .add_service(limited!(
@@ -196,8 +201,10 @@ fn services<B: Services>(backend: B, tracer: Option<Tracer>) -> Router {
             HealthServer,
             grpc_health::HealthService(backend.clone())
         ));
+
     let services = routes.routes().into_axum_router().reset_fallback();
-    let (meter, budget) = (Arc::clone(backend.meter()), backend.budget().clone());
+    let meter = Arc::clone(backend.meter());
+    let budget = backend.budget().clone();
     with_metrics(services, meter, budget, backend.limits().slow, tracer)
 }
 
@@ -220,14 +227,19 @@ pub fn with_metrics(
 
 /// The endpoints of a port for metrics and probes.
 pub fn metrics_router<B: Keys>(backend: B) -> Router {
-    endpoints::metrics(backend).fallback(respond_unknown)
+    endpoints::metrics_port(backend).fallback(respond_unknown)
 }
 
 /// Responds to an unknown path, with a gRPC status if the request is gRPC.
 async fn respond_unknown(request: Request) -> axum::response::Response {
     if is_grpc(&request) {
-        let service = request.uri().path().trim_start_matches('/');
-        let service = service.split('/').next().unwrap_or_default();
+        let service = request
+            .uri()
+            .path()
+            .trim_start_matches('/')
+            .split('/')
+            .next()
+            .unwrap_or_default();
         return Status::unimplemented(format!("unknown service {service}")).into_http();
     }
     endpoints::not_found().into_response()
@@ -236,7 +248,8 @@ async fn respond_unknown(request: Request) -> axum::response::Response {
 /// gRPC requires HTTP/2. Check the version too: a web page could make a browser send the rest over HTTP/1.1.
 fn is_grpc<T>(request: &http::Request<T>) -> bool {
     let grpc = HeaderValue::from_static("application/grpc");
-    let kind = request.headers().get(header::CONTENT_TYPE);
+    let content_type = request.headers().get(header::CONTENT_TYPE);
     request.version() == Version::HTTP_2
-        && kind.is_some_and(|kind| kind.as_bytes().starts_with(grpc.as_bytes()))
+        && content_type
+            .is_some_and(|content_type| content_type.as_bytes().starts_with(grpc.as_bytes()))
 }

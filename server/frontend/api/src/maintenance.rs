@@ -8,7 +8,7 @@ use proto::etcdserverpb::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::{Upkeep, caller::Caller, gate, snapshot, status};
+use crate::{Administration, caller::Caller, gate, snapshot, status};
 
 /// etcd's error text.
 const UNKNOWN_METHOD: &str = "etcdserver: unknown method";
@@ -23,29 +23,28 @@ const SNAPSHOT_ROOM: &str = "cairn-snapshot-room";
 
 pub(crate) struct MaintenanceService<B>(pub B);
 
-impl<B: Upkeep> MaintenanceService<B> {
+impl<B: Administration> MaintenanceService<B> {
     async fn require_root<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        let caller = Caller::of(&self.0, request);
-        self.0.require_root(&caller).await.map_err(status::of)
+        let caller = Caller::for_unary(&self.0, request);
+        self.0.require_root(&caller).await.map_err(status::from)
     }
 }
 
 #[tonic::async_trait]
-impl<B: Upkeep> Maintenance for MaintenanceService<B> {
+impl<B: Administration> Maintenance for MaintenanceService<B> {
     async fn alarm(
         &self,
         request: Request<AlarmRequest>,
     ) -> Result<Response<AlarmResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
-        let caller = Caller::of(&self.0, &request);
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        let caller = Caller::for_unary(&self.0, &request);
         let request = request.into_inner();
-        let may = match request.action() {
+        let permitted = match request.action() {
             AlarmAction::Get => self.0.require_user(&caller).await,
             _ => self.0.require_root(&caller).await,
         };
-        may.map_err(status::of)?;
-        let response = self.0.alarm(&caller, request).await;
-        let mut response = response.map_err(status::of)?;
+        permitted.map_err(status::from)?;
+        let mut response = self.0.alarm(&caller, request).await.map_err(status::from)?;
         status::fill_header(&self.0, &mut response.header);
         Ok(Response::new(response))
     }
@@ -54,19 +53,23 @@ impl<B: Upkeep> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), true).await?;
-        let caller = Caller::of(&self.0, &request);
-        self.0.require_user(&caller).await.map_err(status::of)?;
-        let mut response = self.0.status().await.map_err(status::of)?;
+        gate::admit_on_any_member(&self.0, request.metadata()).await?;
+        let caller = Caller::for_unary(&self.0, &request);
+        self.0.require_user(&caller).await.map_err(status::from)?;
+        let mut response = self.0.status().await.map_err(status::from)?;
         status::fill_header(&self.0, &mut response.header);
         let mut response = Response::new(response);
-        let last = self.0.last_entry();
-        let last = last.and_then(|last| format!("{}/{}", last.term, last.index).parse().ok());
+        let last = self
+            .0
+            .last_entry()
+            .and_then(|last| format!("{}/{}", last.term, last.index).parse().ok());
         if let Some(last) = last {
             response.metadata_mut().insert(LAST_ENTRY, last);
         }
-        let room = self.0.snapshot_room();
-        let room = room.and_then(|room| format!("{}/{}", room.free, room.needed).parse().ok());
+        let room = self
+            .0
+            .snapshot_room()
+            .and_then(|room| format!("{}/{}", room.free, room.needed).parse().ok());
         if let Some(room) = room {
             response.metadata_mut().insert(SNAPSHOT_ROOM, room);
         }
@@ -77,16 +80,16 @@ impl<B: Upkeep> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
         self.require_root(&request).await?;
-        self.0.defragment().await.map_err(status::of)?;
+        self.0.defragment().await.map_err(status::from)?;
         Ok(Response::new(DefragmentResponse::default()))
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
         self.require_root(&request).await?;
-        let mut response = self.0.hash().await.map_err(status::of)?;
+        let mut response = self.0.hash().await.map_err(status::from)?;
         status::fill_header(&self.0, &mut response.header);
         Ok(Response::new(response))
     }
@@ -95,10 +98,13 @@ impl<B: Upkeep> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<HashKvRequest>,
     ) -> Result<Response<HashKvResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
         self.require_root(&request).await?;
-        let response = self.0.hash_kv(request.into_inner()).await;
-        let mut response = response.map_err(status::of)?;
+        let mut response = self
+            .0
+            .hash_kv(request.into_inner())
+            .await
+            .map_err(status::from)?;
         status::fill_header(&self.0, &mut response.header);
         Ok(Response::new(response))
     }
@@ -110,7 +116,7 @@ impl<B: Upkeep> Maintenance for MaintenanceService<B> {
         request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         // Learners serve snapshots too, as in etcd.
-        gate::admit_call(&self.0, request.metadata(), true).await?;
+        gate::admit_on_any_member(&self.0, request.metadata()).await?;
         self.require_root(&request).await?;
         snapshot::open(&self.0).await
     }
@@ -119,10 +125,10 @@ impl<B: Upkeep> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
         self.require_root(&request).await?;
         let target = request.into_inner().target_id;
-        self.0.move_leader(target).await.map_err(status::of)?;
+        self.0.move_leader(target).await.map_err(status::from)?;
         Ok(Response::new(MoveLeaderResponse::default()))
     }
 
@@ -130,13 +136,13 @@ impl<B: Upkeep> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<DowngradeRequest>,
     ) -> Result<Response<DowngradeResponse>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
         self.require_root(&request).await?;
         let request = request.into_inner();
         if DowngradeAction::try_from(request.action).is_err() {
             return Err(Status::unknown(UNKNOWN_METHOD));
         }
-        let version = self.0.downgrade(request).await.map_err(status::of)?;
+        let version = self.0.downgrade(request).await.map_err(status::from)?;
         let mut response = DowngradeResponse {
             version,
             header: None,

@@ -26,12 +26,12 @@ pub(crate) const UNKNOWN: usize = 2;
 pub(crate) const DEADLINE_EXCEEDED: usize = 4;
 
 pub(crate) const UNARY: &str = "unary";
-const BIDI: &str = "bidi_stream";
-const SERVER: &str = "server_stream";
+const BIDI_STREAM: &str = "bidi_stream";
+const SERVER_STREAM: &str = "server_stream";
 
 /// All methods that a client port of Cairn or etcd serves: service, method, kind.
 pub(crate) const METHODS: &[(&str, &str, &str)] = &[
-    ("cairnpb.Journal", "Follow", SERVER),
+    ("cairnpb.Journal", "Follow", SERVER_STREAM),
     ("cairnpb.Usage", "List", UNARY),
     ("etcdserverpb.Auth", "AuthDisable", UNARY),
     ("etcdserverpb.Auth", "AuthEnable", UNARY),
@@ -59,10 +59,10 @@ pub(crate) const METHODS: &[(&str, &str, &str)] = &[
     ("etcdserverpb.KV", "DeleteRange", UNARY),
     ("etcdserverpb.KV", "Put", UNARY),
     ("etcdserverpb.KV", "Range", UNARY),
-    ("etcdserverpb.KV", "RangeStream", SERVER),
+    ("etcdserverpb.KV", "RangeStream", SERVER_STREAM),
     ("etcdserverpb.KV", "Txn", UNARY),
     ("etcdserverpb.Lease", "LeaseGrant", UNARY),
-    ("etcdserverpb.Lease", "LeaseKeepAlive", BIDI),
+    ("etcdserverpb.Lease", "LeaseKeepAlive", BIDI_STREAM),
     ("etcdserverpb.Lease", "LeaseLeases", UNARY),
     ("etcdserverpb.Lease", "LeaseRevoke", UNARY),
     ("etcdserverpb.Lease", "LeaseTimeToLive", UNARY),
@@ -72,28 +72,28 @@ pub(crate) const METHODS: &[(&str, &str, &str)] = &[
     ("etcdserverpb.Maintenance", "Hash", UNARY),
     ("etcdserverpb.Maintenance", "HashKV", UNARY),
     ("etcdserverpb.Maintenance", "MoveLeader", UNARY),
-    ("etcdserverpb.Maintenance", "Snapshot", SERVER),
+    ("etcdserverpb.Maintenance", "Snapshot", SERVER_STREAM),
     ("etcdserverpb.Maintenance", "Status", UNARY),
-    ("etcdserverpb.Watch", "Watch", BIDI),
+    ("etcdserverpb.Watch", "Watch", BIDI_STREAM),
     ("grpc.health.v1.Health", "Check", UNARY),
     ("grpc.health.v1.Health", "List", UNARY),
-    ("grpc.health.v1.Health", "Watch", SERVER),
+    ("grpc.health.v1.Health", "Watch", SERVER_STREAM),
     ("v3electionpb.Election", "Campaign", UNARY),
     ("v3electionpb.Election", "Leader", UNARY),
-    ("v3electionpb.Election", "Observe", SERVER),
+    ("v3electionpb.Election", "Observe", SERVER_STREAM),
     ("v3electionpb.Election", "Proclaim", UNARY),
     ("v3electionpb.Election", "Resign", UNARY),
     ("v3lockpb.Lock", "Lock", UNARY),
     ("v3lockpb.Lock", "Unlock", UNARY),
 ];
 
-/// The position of a method in [`METHODS`], for constants.
-pub(crate) const fn position(service: &str, method: &str) -> usize {
-    let mut at = 0;
-    while !(METHODS[at].0.eq_ignore_ascii_case(service)
-        && METHODS[at].1.eq_ignore_ascii_case(method))
+/// The index of a method in [`METHODS`], for constants.
+pub(crate) const fn index_of(service: &str, method: &str) -> usize {
+    let mut index = 0;
+    while !(METHODS[index].0.eq_ignore_ascii_case(service)
+        && METHODS[index].1.eq_ignore_ascii_case(method))
     {
-        at += 1;
+        index += 1;
     }
-    at
+    index
 }

@@ -11,12 +11,12 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use crate::{Keys, caller::Caller, checks, gate, status, stream::Leaderless};
+use crate::{Keys, caller::Caller, checks, gate, status, stream::LeaderLoss};
 
 /// Number of keys in the first piece. Later pieces grow or shrink toward the maximum request size.
-const FIRST_KEYS: i64 = 10;
+const FIRST_PIECE_KEYS: i64 = 10;
 /// Pieces buffered for the connection.
-const WAITING_PIECES: usize = 1;
+const BUFFERED_PIECES: usize = 1;
 /// Approximate bytes that a key takes in a piece besides its data.
 const KEY_OVERHEAD: usize = 32;
 
@@ -28,33 +28,38 @@ pub(crate) async fn open<B: Keys>(
     backend: &B,
     request: Request<RangeRequest>,
 ) -> Result<Response<Pieces>, Status> {
-    gate::admit_call(backend, request.metadata(), false).await?;
-    let leaderless = Leaderless::of(backend, request.metadata());
-    let caller = Caller::of(backend, &request);
+    gate::admit_on_voter(backend, request.metadata()).await?;
+    let leader_loss = LeaderLoss::new(backend, request.metadata());
+    let caller = Caller::for_unary(backend, &request);
     let request = request.into_inner();
     check(&request)?;
-    let part = part_of(&request);
+
+    let span = start_span(&request);
     if !request.serializable {
-        backend.wait_linearizable().await.map_err(status::of)?;
+        backend.wait_linearizable().await.map_err(status::from)?;
     }
-    let permit = backend.permit_read(&caller, &request.key, &request.range_end);
-    let permit = permit.await.map_err(status::of)?;
-    let (pieces, receiver) = mpsc::channel(WAITING_PIECES);
+    let permit = backend
+        .permit_read(&caller, &request.key, &request.range_end)
+        .await
+        .map_err(status::from)?;
+
+    let (pieces, receiver) = mpsc::channel(BUFFERED_PIECES);
     let served = serve(backend.clone(), request, pieces.clone());
     let backend = backend.clone();
     let stream = async move {
-        let _until_its_end = part;
+        let _span = span;
         served.await?;
         // Permissions may have changed during the read.
-        backend.recheck_permit(permit).map_err(status::of)
+        backend.recheck_permit(permit).map_err(status::from)
     };
+
     tokio::spawn(async move {
-        let ended = tokio::select! {
-            ended = stream => ended,
-            ended = leaderless.wait() => Err(ended),
+        let result = tokio::select! {
+            result = stream => result,
+            status = leader_loss.wait() => Err(status),
             () = pieces.closed() => Ok(()),
         };
-        if let Err(status) = ended {
+        if let Err(status) = result {
             // The send fails only if the client has disconnected.
             let _ = pieces.send(Err(status)).await;
         }
@@ -63,31 +68,32 @@ pub(crate) async fn open<B: Keys>(
 }
 
 /// etcd's span for a range stream.
-fn part_of(r: &RangeRequest) -> Part {
+fn start_span(request: &RangeRequest) -> Part {
     spans::start_child("range_streaming", || {
         [
-            attribute("range_begin", text(&r.key)),
-            attribute("range_end", text(&r.range_end)),
-            attribute("rev", r.revision),
-            attribute("limit", r.limit),
-            attribute("count_only", r.count_only),
+            attribute("range_begin", text(&request.key)),
+            attribute("range_end", text(&request.range_end)),
+            attribute("rev", request.revision),
+            attribute("limit", request.limit),
+            attribute("count_only", request.count_only),
         ]
     })
 }
 
 /// Pieces come in key order, so other sort orders and filters are rejected.
-fn check(r: &RangeRequest) -> Result<(), Status> {
-    checks::range(r).map_err(status::of)?;
-    let by_key = r.sort_target() == SortTarget::Key && r.sort_order() == SortOrder::Ascend;
-    if r.sort_order() != SortOrder::None && !by_key {
+fn check(request: &RangeRequest) -> Result<(), Status> {
+    checks::range(request).map_err(status::from)?;
+    let by_key =
+        request.sort_target() == SortTarget::Key && request.sort_order() == SortOrder::Ascend;
+    if request.sort_order() != SortOrder::None && !by_key {
         let text = "RangeStream does not support custom sort orders";
         return Err(Status::unimplemented(text));
     }
     let filters = [
-        r.min_mod_revision,
-        r.max_mod_revision,
-        r.min_create_revision,
-        r.max_create_revision,
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
     ];
     if filters.iter().any(|&revision| revision != 0) {
         let text = "RangeStream does not support revision filters";
@@ -96,34 +102,44 @@ fn check(r: &RangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
-async fn serve<B: Keys>(backend: B, mut r: RangeRequest, pieces: Sender) -> Result<(), Status> {
-    let wanted = match r.limit {
+async fn serve<B: Keys>(
+    backend: B,
+    mut request: RangeRequest,
+    pieces: Sender,
+) -> Result<(), Status> {
+    let total_limit = match request.limit {
         0 => i64::MAX,
         limit => limit,
     };
-    r.limit = FIRST_KEYS.min(wanted);
+    request.limit = FIRST_PIECE_KEYS.min(total_limit);
     let mut header = None;
     let mut sent = 0;
+
     loop {
         // Reserve buffer space first, so that nothing is read for a client that does not read.
         let Ok(slot) = pieces.reserve().await else {
             return Ok(());
         };
-        let read = backend.read(r.clone()).await.map_err(status::of)?;
-        let header = *header.get_or_insert_with(|| first_header(&backend, &mut r, &read));
+        let read = backend.read(request.clone()).await.map_err(status::from)?;
+        let header = *header.get_or_insert_with(|| first_header(&backend, &mut request, &read));
         let keys = read.kvs.len() as i64;
-        let behind = read
+        let next_start = read
             .kvs
             .last()
             .filter(|_| read.more)
             .map(|kv| next_key(&kv.key));
-        let done = r.count_only || behind.is_none() || sent + keys == wanted;
-        let next = next_limit(r.limit, size(&read), backend.limits().max_request_bytes);
+        let is_last = request.count_only || next_start.is_none() || sent + keys == total_limit;
+        let next = next_limit(
+            request.limit,
+            approximate_bytes(&read),
+            backend.limits().max_request_bytes,
+        );
+
         let mut piece = RangeResponse {
             kvs: read.kvs,
             ..RangeResponse::default()
         };
-        if done {
+        if is_last {
             piece.header = Some(header);
             piece.more = read.more;
             // This read counted only the keys after those already sent.
@@ -132,24 +148,25 @@ async fn serve<B: Keys>(backend: B, mut r: RangeRequest, pieces: Sender) -> Resu
         slot.send(Ok(RangeStreamResponse {
             range_response: Some(piece),
         }));
-        let (Some(behind), false) = (behind, done) else {
+
+        let (Some(next_start), false) = (next_start, is_last) else {
             return Ok(());
         };
         sent += keys;
-        r.key = behind.into();
-        r.limit = next.min(wanted - sent);
+        request.key = next_start.into();
+        request.limit = next.min(total_limit - sent);
     }
 }
 
 /// The header of the stream's first read. A request without a revision is pinned to that read's revision.
 fn first_header<B: Keys>(
     backend: &B,
-    r: &mut RangeRequest,
+    request: &mut RangeRequest,
     read: &RangeResponse,
 ) -> ResponseHeader {
     let mut header = read.header.unwrap_or_default();
-    if r.revision == 0 {
-        r.revision = header.revision;
+    if request.revision == 0 {
+        request.revision = header.revision;
     }
     status::set_ids_and_term(backend, &mut header);
     header
@@ -163,17 +180,18 @@ fn next_key(key: &[u8]) -> Vec<u8> {
     after
 }
 
-fn size(read: &RangeResponse) -> usize {
-    let kvs = read.kvs.iter();
-    kvs.map(|kv| kv.key.len() + kv.value.len() + KEY_OVERHEAD)
+fn approximate_bytes(read: &RangeResponse) -> usize {
+    read.kvs
+        .iter()
+        .map(|kv| kv.key.len() + kv.value.len() + KEY_OVERHEAD)
         .sum()
 }
 
-/// Doubles or halves the number of keys until a piece has about `wanted` bytes.
-fn next_limit(limit: i64, size: usize, wanted: usize) -> i64 {
-    if size < wanted / 2 {
+/// Doubles or halves the number of keys until a piece has about `target_bytes`.
+fn next_limit(limit: i64, piece_bytes: usize, target_bytes: usize) -> i64 {
+    if piece_bytes < target_bytes / 2 {
         limit.saturating_mul(2)
-    } else if size > wanted.saturating_mul(2) {
+    } else if piece_bytes > target_bytes.saturating_mul(2) {
         (limit / 2).max(1)
     } else {
         limit
@@ -185,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_grow_and_shrink_towards_the_wanted_size() {
+    fn piece_limit_adapts_to_target_size() {
         assert_eq!(next_limit(10, 400, 1000), 20);
         assert_eq!(next_limit(10, 500, 1000), 10);
         assert_eq!(next_limit(10, 2000, 1000), 10);

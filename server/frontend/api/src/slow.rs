@@ -36,16 +36,16 @@ pub struct SlowThresholds {
 /// Formats a time for log lines: local time with the offset from UTC.
 pub fn format_timestamp(time: Timestamp, zone: &TimeZone) -> String {
     let time = time.to_zoned(zone.clone());
-    let form = if time.offset().is_zero() {
+    let format = if time.offset().is_zero() {
         "%Y-%m-%dT%H:%M:%S%.6fZ"
     } else {
         "%Y-%m-%dT%H:%M:%S%.6f%z"
     };
-    time.strftime(form).to_string()
+    time.strftime(format).to_string()
 }
 
 /// Times a call in progress.
-pub(crate) struct Clock {
+pub(crate) struct CallTimer {
     began: Instant,
     remote: Option<SocketAddr>,
     slow: SlowThresholds,
@@ -60,9 +60,9 @@ struct Stats {
     content: String,
 }
 
-impl Clock {
+impl CallTimer {
     /// Starts timing a call.
-    pub fn of(slow: SlowThresholds, remote: Option<Remote>) -> Self {
+    pub fn start(slow: SlowThresholds, remote: Option<Remote>) -> Self {
         Self {
             began: Instant::now(),
             remote: remote.map(|remote| remote.0),
@@ -74,14 +74,16 @@ impl Clock {
     pub fn log_if_slow<Q: LoggedRequest>(
         &self,
         request: &Q,
-        answer: &Result<Q::Reply, Status>,
+        reply: &Result<Q::Reply, Status>,
     ) -> bool {
         let took = self.began.elapsed();
-        let answer = answer.as_ref();
-        let slow_read = request.read_only().filter(|_| took > self.slow.apply);
+        let reply = reply.as_ref();
+        let slow_read = request
+            .read_only_prefix()
+            .filter(|_| took > self.slow.apply);
         if let Some(prefix) = slow_read {
-            let response = answer.map(Q::read);
-            let error = answer.err().map(Status::message).unwrap_or_default();
+            let response = reply.map(Q::summarize);
+            let error = reply.err().map(Status::message).unwrap_or_default();
             warn!(
                 ?took,
                 "expected-duration" = ?self.slow.apply,
@@ -93,13 +95,13 @@ impl Clock {
             );
         }
         if self.should_log(took) {
-            self.log_stats(Q::METHOD, took, &stats(request, answer.ok()));
+            self.log_stats(Q::METHOD, took, &stats(request, reply.ok()));
         }
         slow_read.is_some()
     }
 
     /// Logs a finished call of which only the method is known, if it was slow.
-    pub fn end_of(&self, method: std::fmt::Arguments<'_>) {
+    pub fn log_method_if_slow(&self, method: std::fmt::Arguments<'_>) {
         let took = self.began.elapsed();
         if self.should_log(took) {
             let stats = Stats {
@@ -120,8 +122,10 @@ impl Clock {
     fn log_stats(&self, method: &str, took: Duration, stats: &Stats) {
         let start = Timestamp::now().saturating_sub(took).unwrap_or_default();
         let start = format_timestamp(start, &TimeZone::system());
-        let remote = self.remote.map(|remote| remote.to_string());
-        let remote = remote.unwrap_or_else(|| "No remote client info.".to_owned());
+        let remote = self
+            .remote
+            .map(|remote| remote.to_string())
+            .unwrap_or_else(|| "No remote client info.".to_owned());
         macro_rules! log_stats {
             ($level:ident) => {
                 $level!(
@@ -158,21 +162,21 @@ pub(crate) trait LoggedRequest {
     fn content(&self) -> impl Display;
 
     /// Count and size of the request, then count and size of the response.
-    fn counts(&self, answer: Option<&Self::Reply>) -> (i64, usize, i64, usize);
+    fn counts(&self, reply: Option<&Self::Reply>) -> (i64, usize, i64, usize);
 
     /// The log prefix of a read; `None` for a write.
-    fn read_only(&self) -> Option<&'static str> {
+    fn read_only_prefix(&self) -> Option<&'static str> {
         None
     }
 
     /// The summary of a read's response for the log.
-    fn read(_: &Self::Reply) -> String {
+    fn summarize(_: &Self::Reply) -> String {
         String::new()
     }
 }
 
-fn stats<Q: LoggedRequest>(request: &Q, answer: Option<&Q::Reply>) -> Stats {
-    let (request_count, request_size, response_count, response_size) = request.counts(answer);
+fn stats<Q: LoggedRequest>(request: &Q, reply: Option<&Q::Reply>) -> Stats {
+    let (request_count, request_size, response_count, response_size) = request.counts(reply);
     let size = |size| i64::try_from(size).unwrap_or(i64::MAX);
     Stats {
         request_count,
@@ -195,17 +199,18 @@ impl LoggedRequest for RangeRequest {
         Text(self)
     }
 
-    fn counts(&self, answer: Option<&RangeResponse>) -> (i64, usize, i64, usize) {
-        let found = answer.map_or(0, |answer| answer.count);
-        (0, self.encoded_len(), found, length(answer))
+    fn counts(&self, reply: Option<&RangeResponse>) -> (i64, usize, i64, usize) {
+        let found = reply.map_or(0, |reply| reply.count);
+        (0, self.encoded_len(), found, length(reply))
     }
 
-    fn read_only(&self) -> Option<&'static str> {
+    fn read_only_prefix(&self) -> Option<&'static str> {
         Some("read-only range ")
     }
 
-    fn read(answer: &RangeResponse) -> String {
-        let (count, size) = (answer.kvs.count(), answer.encoded_len());
+    fn summarize(reply: &RangeResponse) -> String {
+        let count = reply.kvs.count();
+        let size = reply.encoded_len();
         format!("range_response_count:{count} size:{size}")
     }
 }
@@ -218,8 +223,8 @@ impl LoggedRequest for PutRequest {
         Text(self)
     }
 
-    fn counts(&self, answer: Option<&PutResponse>) -> (i64, usize, i64, usize) {
-        (1, self.encoded_len(), 0, length(answer))
+    fn counts(&self, reply: Option<&PutResponse>) -> (i64, usize, i64, usize) {
+        (1, self.encoded_len(), 0, length(reply))
     }
 }
 
@@ -231,9 +236,9 @@ impl LoggedRequest for DeleteRangeRequest {
         Text(self)
     }
 
-    fn counts(&self, answer: Option<&DeleteRangeResponse>) -> (i64, usize, i64, usize) {
-        let deleted = answer.map_or(0, |answer| answer.deleted);
-        (0, self.encoded_len(), deleted, length(answer))
+    fn counts(&self, reply: Option<&DeleteRangeResponse>) -> (i64, usize, i64, usize) {
+        let deleted = reply.map_or(0, |reply| reply.deleted);
+        (0, self.encoded_len(), deleted, length(reply))
     }
 }
 
@@ -246,34 +251,37 @@ impl LoggedRequest for TxnRequest {
     }
 
     /// Counts only the branch that ran.
-    fn counts(&self, answer: Option<&TxnResponse>) -> (i64, usize, i64, usize) {
-        let Some(answer) = answer else {
+    fn counts(&self, reply: Option<&TxnResponse>) -> (i64, usize, i64, usize) {
+        let Some(reply) = reply else {
             return (0, 0, 0, 0);
         };
-        let taken = if answer.succeeded {
+        let branch = if reply.succeeded {
             &self.success
         } else {
             &self.failure
         };
-        let size = taken.iter().map(Message::encoded_len).sum();
-        let count = i64::try_from(taken.len()).unwrap_or(i64::MAX);
-        (count, size, 0, answer.encoded_len())
+        let size = branch.iter().map(Message::encoded_len).sum();
+        let count = i64::try_from(branch.len()).unwrap_or(i64::MAX);
+        (count, size, 0, reply.encoded_len())
     }
 
-    fn read_only(&self) -> Option<&'static str> {
+    fn read_only_prefix(&self) -> Option<&'static str> {
         state::is_read_only(self).then_some("read-only txn ")
     }
 
-    fn read(answer: &TxnResponse) -> String {
+    fn summarize(reply: &TxnResponse) -> String {
         use proto::etcdserverpb::response_op::Response;
-        let counts = answer.responses.iter().map(|op| match &op.response {
-            Some(Response::ResponseRange(range)) => {
-                format!("range_response_count:{}", range.kvs.len())
-            }
-            _ => "range_response:nil".to_owned(),
-        });
-        let counts: Vec<_> = counts.collect();
-        let size = answer.encoded_len();
+        let counts: Vec<_> = reply
+            .responses
+            .iter()
+            .map(|op| match &op.response {
+                Some(Response::ResponseRange(range)) => {
+                    format!("range_response_count:{}", range.kvs.len())
+                }
+                _ => "range_response:nil".to_owned(),
+            })
+            .collect();
+        let size = reply.encoded_len();
         format!("responses:<{}> size:{size}", counts.join(" "))
     }
 }
@@ -286,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_those_of_the_zone() {
+    fn timestamps_use_local_offset() {
         let time = Timestamp::UNIX_EPOCH;
         for (hours, expected) in [
             (0, "1970-01-01T00:00:00.000000Z"),
@@ -299,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn request_stats_match_etcds() {
+    fn request_stats_match_etcd() {
         let range = RangeRequest {
             key: "k".into(),
             ..RangeRequest::default()
@@ -310,8 +318,8 @@ mod tests {
             }],
             ..TxnRequest::default()
         };
-        assert_eq!(txn.read_only(), Some("read-only txn "));
-        let answer = TxnResponse {
+        assert_eq!(txn.read_only_prefix(), Some("read-only txn "));
+        let reply = TxnResponse {
             succeeded: true,
             responses: vec![ResponseOp {
                 response: Some(response_op::Response::ResponseRange(
@@ -320,12 +328,12 @@ mod tests {
             }],
             ..TxnResponse::default()
         };
-        let size = answer.encoded_len();
+        let size = reply.encoded_len();
         let text = format!("responses:<range_response_count:0> size:{size}");
-        assert_eq!(TxnRequest::read(&answer), text);
-        assert_eq!(txn.counts(Some(&answer)), (1, 5, 0, size));
+        assert_eq!(TxnRequest::summarize(&reply), text);
+        assert_eq!(txn.counts(Some(&reply)), (1, 5, 0, size));
         assert_eq!(txn.counts(None), (0, 0, 0, 0));
-        assert_eq!(PutRequest::default().read_only(), None);
+        assert_eq!(PutRequest::default().read_only_prefix(), None);
         assert_eq!(range.counts(None), (0, 3, 0, 0));
     }
 }

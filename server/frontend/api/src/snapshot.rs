@@ -18,10 +18,10 @@ use tokio::{sync::mpsc, time::timeout};
 use tonic::{Response, Status};
 use tracing::info;
 
-use crate::{Upkeep, status};
+use crate::{Administration, status};
 
 /// Hashed pieces that wait for the connection. With fewer, a core idles while the client waits for the other one.
-const WAITING_PIECES: usize = 16;
+const BUFFERED_PIECES: usize = 16;
 
 /// A database file that is being generated.
 #[derive(Debug)]
@@ -47,13 +47,13 @@ pub(crate) type Blobs = BoxStream<'static, Result<SnapshotResponse, Status>>;
 type Sender = mpsc::Sender<Vec<Result<SnapshotResponse, Status>>>;
 
 /// Starts the stream.
-pub(crate) async fn open<B: Upkeep>(backend: &B) -> Result<Response<Blobs>, Status> {
-    let file = backend.snapshot().await.map_err(status::of)?;
+pub(crate) async fn open<B: Administration>(backend: &B) -> Result<Response<Blobs>, Status> {
+    let file = backend.snapshot().await.map_err(status::from)?;
     Ok(Response::new(stream_blobs(file)))
 }
 
 fn stream_blobs(file: SnapshotFile) -> Blobs {
-    let (blobs, receiver) = mpsc::channel(WAITING_PIECES);
+    let (blobs, receiver) = mpsc::channel(BUFFERED_PIECES);
     let receiver = Arc::new(Mutex::new(receiver));
     let unsent = Arc::downgrade(&receiver);
     tokio::spawn(async move {
@@ -78,7 +78,8 @@ async fn serve(mut file: SnapshotFile, blobs: &Sender) -> Result<(), Status> {
         "storage-version" = file.version,
         "sending database snapshot to client"
     );
-    let mut sum = digest::Context::new(&digest::SHA256);
+
+    let mut hash = digest::Context::new(&digest::SHA256);
     let response = |remaining_bytes, blob| SnapshotResponse {
         header: None,
         remaining_bytes,
@@ -92,29 +93,33 @@ async fn serve(mut file: SnapshotFile, blobs: &Sender) -> Result<(), Status> {
             .send_timeout(responses, stall_timeout)
             .map_err(|_| stalled())
     };
-    let mut left = file.bytes;
+
+    let mut remaining = file.bytes;
     while let Some(piece) = file.pieces.recv().await {
         let piece = piece.map_err(|error| Status::unavailable(error.to_string()))?;
-        sum.update(&piece);
+        hash.update(&piece);
         let responses = piece.chunks(SnapshotFile::BLOB_BYTES).map(|blob| {
-            left = left.saturating_sub(blob.len() as u64);
-            Ok(response(left, piece.slice_ref(blob)))
+            remaining = remaining.saturating_sub(blob.len() as u64);
+            Ok(response(remaining, piece.slice_ref(blob)))
         });
         send(responses.collect()).await?;
     }
-    if left > 0 {
-        let text = format!("the snapshot lacks its last {left} bytes");
+    if remaining > 0 {
+        let text = format!("the snapshot lacks its last {remaining} bytes");
         return Err(Status::unavailable(text));
     }
-    let sum = Bytes::copy_from_slice(sum.finish().as_ref());
-    send(vec![Ok(response(0, sum))]).await?;
-    // The client may also stall on the last pieces. Each place of the queue that becomes free shows that it reads.
-    for places in 1..=WAITING_PIECES {
+
+    let hash = Bytes::copy_from_slice(hash.finish().as_ref());
+    send(vec![Ok(response(0, hash))]).await?;
+
+    // The client may also stall on the last pieces. Each slot of the queue that becomes free shows that it reads.
+    for slots in 1..=BUFFERED_PIECES {
         // The inner error means that the client has left.
-        let _ = timeout(stall_timeout, blobs.reserve_many(places))
+        let _ = timeout(stall_timeout, blobs.reserve_many(slots))
             .await
             .map_err(|_| stalled())?;
     }
+
     info!(
         "total-bytes" = file.bytes,
         took = ?began.elapsed(),
@@ -133,7 +138,7 @@ mod tests {
     const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Streams `content` as a file that announces `bytes`.
-    fn blobs_of(content: &Bytes, bytes: u64) -> Blobs {
+    fn stream_content(content: &Bytes, bytes: u64) -> Blobs {
         let (sender, pieces) = mpsc::channel(100);
         for piece in content.chunks(100_000) {
             sender.try_send(Ok(content.slice_ref(piece))).unwrap();
@@ -148,12 +153,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_of_up_to_32_kib_carry_the_file_and_then_its_hash() {
+    async fn snapshot_streams_small_blobs_then_hash() {
         let content: Bytes = (0..500_000_u32).flat_map(u32::to_le_bytes).collect();
-        let blobs = blobs_of(&content, content.len() as u64);
+        let blobs = stream_content(&content, content.len() as u64);
         let mut responses: Vec<_> = blobs.try_collect().await.unwrap();
-        let sum = responses.pop().unwrap().blob;
-        assert_eq!(sum, digest::digest(&digest::SHA256, &content).as_ref());
+        let hash = responses.pop().unwrap().blob;
+        assert_eq!(hash, digest::digest(&digest::SHA256, &content).as_ref());
         let mut rest = &content[..];
         for response in responses {
             assert!(response.encoded_len() <= 32 << 10);
@@ -164,11 +169,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_client_keeps_no_queued_blobs() {
+    async fn stalled_client_releases_queued_blobs() {
         // The second file fits into the queue, with its hash.
         for bytes in [4_000_000, 300_000] {
             let content = Bytes::from(vec![7; bytes]);
-            let mut blobs = blobs_of(&content, content.len() as u64);
+            let mut blobs = stream_content(&content, content.len() as u64);
             tokio::time::sleep(STALL_TIMEOUT / 2).await;
             assert!(!content.is_unique());
             tokio::time::sleep(STALL_TIMEOUT).await;
@@ -182,8 +187,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_client_gets_the_whole_file() {
-        let mut blobs = blobs_of(&vec![7; 4_000_000].into(), 4_000_000);
+    async fn slow_client_receives_whole_file() {
+        let mut blobs = stream_content(&vec![7; 4_000_000].into(), 4_000_000);
         let mut bytes = 0;
         while let Some(response) = blobs.try_next().await.unwrap() {
             bytes += response.blob.len();
@@ -193,8 +198,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_ends_early_gets_an_error_instead_of_a_hash() {
-        let responses: Vec<_> = blobs_of(&"page".into(), 10).collect().await;
+    async fn truncated_file_ends_with_error() {
+        let responses: Vec<_> = stream_content(&"page".into(), 10).collect().await;
         let [end] = responses.try_into().unwrap();
         assert_eq!(
             end.unwrap_err().message(),

@@ -12,15 +12,15 @@ use crate::{Backend, Meter, gate, status};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Ends a stream that requires a leader when there has been none for too long.
-pub(crate) struct Leaderless<B> {
+pub(crate) struct LeaderLoss<B> {
     /// `None` if the client does not require a leader.
     backend: Option<B>,
 }
 
-impl<B: Backend> Leaderless<B> {
-    pub fn of(backend: &B, metadata: &MetadataMap) -> Self {
+impl<B: Backend> LeaderLoss<B> {
+    pub fn new(backend: &B, metadata: &MetadataMap) -> Self {
         Self {
-            backend: gate::Requirements::of(metadata)
+            backend: gate::Requirements::from_metadata(metadata)
                 .needs_leader
                 .then(|| backend.clone()),
         }
@@ -34,9 +34,9 @@ impl<B: Backend> Leaderless<B> {
         let grace = backend.limits().leaderless_grace;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let leaderless = backend.member_state().leaderless_for;
-            if leaderless.is_some_and(|time| time > grace) {
-                return status::of(Error::NoLeader);
+            let leaderless_for = backend.member_state().leaderless_for;
+            if leaderless_for.is_some_and(|time| time > grace) {
+                return status::from(Error::NoLeader);
             }
         }
     }
@@ -46,16 +46,16 @@ impl<B: Backend> Leaderless<B> {
 /// cancellations are normal and are skipped.
 pub(crate) fn report_receive_error<B: Backend>(
     backend: &B,
-    what: &str,
+    stream_name: &str,
     count: impl FnOnce(&Meter),
     status: &Status,
 ) {
     // Connection errors have a source; errors about a message have none.
-    let of_connection = std::error::Error::source(status).is_some();
-    let of_client = matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded);
-    if of_client || of_connection {
+    let is_connection_error = std::error::Error::source(status).is_some();
+    let is_client_cancellation = matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded);
+    if is_client_cancellation || is_connection_error {
         return;
     }
     count(backend.meter());
-    warn!(error = %status, "failed to receive {what} request from gRPC stream");
+    warn!(error = %status, "failed to receive {stream_name} request from gRPC stream");
 }

@@ -16,9 +16,13 @@ impl<B: Permissions> Usage for UsageService<B> {
         &self,
         request: Request<UsageRequest>,
     ) -> Result<Response<UsageResponse>, Status> {
-        let caller = Caller::of(&self.0, &request);
-        self.0.require_root(&caller).await.map_err(status::of)?;
-        let Some(limiter) = self.0.interceptor().and_then(|of| of.limiter.as_ref()) else {
+        let caller = Caller::for_unary(&self.0, &request);
+        self.0.require_root(&caller).await.map_err(status::from)?;
+        let Some(limiter) = self
+            .0
+            .interceptor()
+            .and_then(|interceptor| interceptor.limiter.as_ref())
+        else {
             return Err(Status::failed_precondition(
                 "the member does not count usage: start it with --cairn-limits-file; an empty file sets no limits",
             ));
@@ -26,24 +30,24 @@ impl<B: Permissions> Usage for UsageService<B> {
         let usage = limiter.usage();
         Ok(Response::new(UsageResponse {
             omitted: usage.len().saturating_sub(MAX_ACCOUNTS) as u64,
-            accounts: usage.iter().take(MAX_ACCOUNTS).map(account).collect(),
+            accounts: usage.iter().take(MAX_ACCOUNTS).map(to_account).collect(),
         }))
     }
 }
 
-fn account(of: &limiter::Usage) -> Account {
-    let limits = of.rule.limits();
+fn to_account(usage: &limiter::Usage) -> Account {
+    let limits = usage.rule.limits();
     Account {
-        kind: of.subject.kind().to_owned(),
-        name: of.subject.name(),
-        requests: of.requests,
-        delayed: of.delayed,
-        refused: of.refused,
-        bytes: of.bytes,
-        running: of.running,
-        watches: of.watches,
-        leases: of.leases,
-        stored_bytes: of.stored_bytes,
+        kind: usage.subject.kind().to_owned(),
+        name: usage.subject.name(),
+        requests: usage.requests,
+        delayed: usage.delayed,
+        refused: usage.refused,
+        bytes: usage.bytes,
+        running: usage.running,
+        watches: usage.watches,
+        leases: usage.leases,
+        stored_bytes: usage.stored_bytes,
         limits: limits
             .map(|(name, limit)| (name.to_owned(), limit))
             .collect(),

@@ -28,18 +28,18 @@ use crate::{
     gate,
     interceptor::{Call, Source},
     methods, status,
-    stream::{self, Leaderless},
+    stream::{self, LeaderLoss},
 };
 use state::Error;
 
 /// Batches of responses buffered between the hub and the connection. Further responses wait in the hub, which limits
 /// their size and that of the batches.
-const WAITING_BATCHES: usize = 1;
+const BUFFERED_BATCHES: usize = 1;
 
 /// The start key of a watcher without a key.
 const SMALLEST_KEY: &[u8] = b"\0";
 
-const POSITION: usize = methods::position("etcdserverpb.Watch", "Watch");
+const METHOD_INDEX: usize = methods::index_of("etcdserverpb.Watch", "Watch");
 
 /// Responses that leave the hub together.
 type Batch = Result<Vec<WatchResponse>, Status>;
@@ -54,12 +54,13 @@ impl<B: Keys> Watch for WatchService<B> {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        gate::admit_call(&self.0, request.metadata(), false).await?;
-        let leaderless = Leaderless::of(&self.0, request.metadata());
-        let (responses, receiver) = mpsc::channel(WAITING_BATCHES);
+        gate::admit_on_voter(&self.0, request.metadata()).await?;
+        let leader_loss = LeaderLoss::new(&self.0, request.metadata());
+        let (responses, receiver) = mpsc::channel(BUFFERED_BATCHES);
+
         let watchers = Watchers {
-            caller: Caller::of_stream(&request),
-            source: Source::of(&self.0, &request),
+            caller: Caller::for_stream(&request),
+            source: Source::from_request(&self.0, &request),
             held: HashMap::new(),
             account: None,
         };
@@ -69,13 +70,14 @@ impl<B: Keys> Watch for WatchService<B> {
             request.into_inner(),
             responses.clone(),
         );
+
         tokio::spawn(spans::this_call().run(async move {
-            let ended = tokio::select! {
-                ended = stream => ended,
-                ended = leaderless.wait() => Err(ended),
+            let result = tokio::select! {
+                result = stream => result,
+                status = leader_loss.wait() => Err(status),
                 () = responses.closed() => Ok(()),
             };
-            if let Err(status) = ended {
+            if let Err(status) = result {
                 // The send fails only if the client has disconnected.
                 let _ = responses.send(Err(status)).await;
             }
@@ -120,10 +122,11 @@ async fn serve<B: Keys>(
 ) -> Result<(), Status> {
     let mut watch = backend.watch();
     // As in etcd, the stream continues after the client closes its sending side.
-    let mut asked = true;
-    let unreceived = |status: &Status| {
+    let mut is_receiving = true;
+    let report_error = |status: &Status| {
         stream::report_receive_error(&backend, "watch", Meter::watch_failed, status)
     };
+
     loop {
         let next = async {
             // Reserve buffer space first: responses taken from the hub must be sent.
@@ -135,28 +138,28 @@ async fn serve<B: Keys>(
             (slot, watch.next().await)
         };
         tokio::select! {
-            request = requests.message(), if asked => match request.inspect_err(unreceived)? {
+            request = requests.message(), if is_receiving => match request.inspect_err(report_error)? {
                 Some(request) => watchers.handle(&backend, &mut watch, request).await,
-                None => asked = false,
+                None => is_receiving = false,
             },
             (slot, batch) = next => match (slot, batch) {
                 (Ok(slot), Some(mut batch)) => {
                     let headers = batch.iter_mut().map(|r| r.header.get_or_insert_default());
-                    status::complete_all(&backend, headers);
+                    status::set_ids_and_term_of_all(&backend, headers);
                     if let Some(pause) = failpoint::BEFORE_SEND_WATCH_RESPONSE.pause() {
                         tokio::time::sleep(pause).await;
                     }
                     watchers.count_sent(&watch, &batch);
                     slot.send(Ok(batch));
                 }
-                (Ok(_), None) => return Err(status::of(state::Error::Stopped)),
+                (Ok(_), None) => return Err(status::from(state::Error::Stopped)),
                 (Err(_), _) => return Ok(()),
             },
         }
     }
 }
 
-/// The caller of a stream, and what its watchers count for.
+/// The caller of a stream, and the limits that its watchers count against.
 struct Watchers {
     caller: Caller,
     /// Set if calls are intercepted. Each new watcher is then a call.
@@ -173,7 +176,8 @@ impl Watchers {
             Some(RequestUnion::CreateRequest(r)) => {
                 if let Err(status) = self.create(backend, watch, r).await {
                     // Clients recognize the cancel reason in the format of a Go gRPC error.
-                    let (code, text) = (methods::CODES[status.code() as usize], status.message());
+                    let code = methods::CODES[status.code() as usize];
+                    let text = status.message();
                     watch.reject_create(&format!("rpc error: code = {code} desc = {text}"));
                 }
             }
@@ -195,7 +199,8 @@ impl Watchers {
         if r.key.is_empty() {
             r.key = Bytes::from_static(SMALLEST_KEY);
         }
-        let call = Call::begin(backend, self.source.clone(), POSITION, &r).await?;
+        let call = Call::begin(backend, self.source.clone(), METHOD_INDEX, &r).await?;
+
         // As in etcd, an invalid revision is reported before a permission error.
         let permitted = if r.start_revision < 0 {
             Ok(WatchPermit::default())
@@ -204,13 +209,15 @@ impl Watchers {
                 .permit_watch(&self.caller, &r.key, &r.range_end)
                 .await
         };
-        let created = permitted.map(|by| watch.create(r, by));
-        let created = created.map_err(|refusal| match refusal {
-            Error::InvalidAuthToken | Error::AuthOldRevision | Error::UserEmpty => {
-                status::of(refusal)
-            }
-            _ => status::of(Error::PermissionDenied),
-        });
+        let created = permitted
+            .map(|permit| watch.create(r, permit))
+            .map_err(|refusal| match refusal {
+                Error::InvalidAuthToken | Error::AuthOldRevision | Error::UserEmpty => {
+                    status::from(refusal)
+                }
+                _ => status::from(Error::PermissionDenied),
+            });
+
         if let Some(call) = call {
             let account = call.accounts().into_iter().next();
             let held = call.end(created.as_ref().map(|_| &()));

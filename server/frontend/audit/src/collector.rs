@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Code, Status, transport::Channel};
 use tracing::error;
 
-use crate::queue::{Queue, RETRY};
+use crate::queue::{Queue, RETRY_DELAY};
 
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The name of the scope and of the events.
@@ -30,29 +30,37 @@ pub(crate) async fn run(queue: &Queue, channel: Channel, member: &str) {
     loop {
         sleep(queue.wait().await).await;
         let chunk = queue.take();
-        let lost = loop {
-            let exported = timeout(EXPORT_TIMEOUT, client.export(request(&chunk, member))).await;
+        let (lost, error) = loop {
+            let exported = timeout(
+                EXPORT_TIMEOUT,
+                client.export(export_request(&chunk, member)),
+            )
+            .await;
             match exported.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))) {
                 Ok(response) => {
                     let partial = response.into_inner().partial_success.unwrap_or_default();
                     break (partial.rejected_log_records as u64, partial.error_message);
                 }
-                Err(status) if is_final(&status, &chunk) => {
+                Err(status) if is_permanent(&status, &chunk) => {
                     break (lines(&chunk).count() as u64, status.message().to_owned());
                 }
-                Err(status) => queue.report(&status),
+                Err(status) => queue.report_failure(&status),
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         };
-        if let (records @ 1.., error) = &lost {
-            error!(records, error, "the collector has rejected audit records");
+
+        if lost > 0 {
+            error!(
+                records = lost,
+                error, "the collector has rejected audit records"
+            );
         }
-        queue.finish(&chunk, lost.0);
+        queue.finish(&chunk, lost);
     }
 }
 
 /// Whether the collector refuses these records, so that a retry would block all later ones.
-fn is_final(status: &Status, chunk: &[u8]) -> bool {
+fn is_permanent(status: &Status, chunk: &[u8]) -> bool {
     match status.code() {
         Code::InvalidArgument => true,
         Code::ResourceExhausted | Code::OutOfRange => chunk.len() > MAX_RETRIED_BYTES,
@@ -64,10 +72,10 @@ fn lines(chunk: &[u8]) -> impl Iterator<Item = &[u8]> {
     chunk.split_inclusive(|byte| *byte == b'\n')
 }
 
-fn request(chunk: &[u8], member: &str) -> ExportLogsServiceRequest {
+fn export_request(chunk: &[u8], member: &str) -> ExportLogsServiceRequest {
     let records = lines(chunk).filter_map(|line| serde_json::from_slice(line).ok());
-    let resource = [("service.name", "cairn"), ("service.instance.id", member)];
-    let resource = resource.map(|(key, value)| attribute(key.to_owned(), value.into()));
+    let resource = [("service.name", "cairn"), ("service.instance.id", member)]
+        .map(|(key, value)| attribute(key.to_owned(), value.into()));
     ExportLogsServiceRequest {
         resource_logs: vec![ResourceLogs {
             resource: Some(Resource {
@@ -101,7 +109,7 @@ fn log_record(line: Value) -> LogRecord {
         observed_time_unix_nano: time,
         severity_number: severity.into(),
         event_name: NAME.to_owned(),
-        body: Some(any(line)),
+        body: Some(to_any_value(line)),
         ..LogRecord::default()
     }
 }
@@ -109,22 +117,23 @@ fn log_record(line: Value) -> LogRecord {
 fn attribute(key: String, value: Value) -> KeyValue {
     KeyValue {
         key,
-        value: Some(any(value)),
+        value: Some(to_any_value(value)),
         ..KeyValue::default()
     }
 }
 
-fn any(value: Value) -> AnyValue {
+fn to_any_value(value: Value) -> AnyValue {
     let value = match value {
         Value::Null => None,
         Value::Bool(value) => Some(Any::BoolValue(value)),
         Value::Number(number) => number.as_i64().map(Any::IntValue),
         Value::String(text) => Some(Any::StringValue(text)),
         Value::Array(values) => Some(Any::ArrayValue(ArrayValue {
-            values: values.into_iter().map(any).collect(),
+            values: values.into_iter().map(to_any_value).collect(),
         })),
         Value::Object(fields) => Some(Any::KvlistValue(KeyValueList {
-            values: (fields.into_iter())
+            values: fields
+                .into_iter()
                 .map(|(key, value)| attribute(key, value))
                 .collect(),
         })),

@@ -5,7 +5,7 @@ use std::{
     thread::sleep,
 };
 
-use crate::queue::{Queue, RETRY};
+use crate::queue::{Queue, RETRY_DELAY};
 
 /// Writes the queue's lines for as long as the process runs.
 pub(crate) fn run(queue: &Queue, mut file: impl Write) {
@@ -15,8 +15,8 @@ pub(crate) fn run(queue: &Queue, mut file: impl Write) {
         let mut rest = &chunk[..];
         // A write to a full disk continues where it stopped, so no line is torn or repeated.
         while let Err(error) = write_rest(&mut file, &mut rest) {
-            queue.report(&error);
-            sleep(RETRY);
+            queue.report_failure(&error);
+            sleep(RETRY_DELAY);
         }
         queue.finish(&chunk, 0);
     }

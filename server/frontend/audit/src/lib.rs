@@ -73,8 +73,10 @@ impl Audit {
     /// The thread cannot be started.
     pub fn add_file(&mut self, file: impl Write + Send + 'static) -> io::Result<()> {
         let queue = self.add_queue("file");
-        let thread = thread::Builder::new().name("audit".to_owned());
-        thread.spawn(move || file::run(&queue, file)).map(drop)
+        thread::Builder::new()
+            .name("audit".to_owned())
+            .spawn(move || file::run(&queue, file))
+            .map(drop)
     }
 
     /// Sends the records to an OTLP collector. The exporter has a runtime of its own, in which it calls `connect`. So it
@@ -90,7 +92,7 @@ impl Audit {
             .enable_all()
             .build()?;
         let connected = {
-            let _within = runtime.enter();
+            let _guard = runtime.enter();
             connect()
         };
         let channel = match connected {
@@ -101,7 +103,8 @@ impl Audit {
                 return Err(error);
             }
         };
-        let (queue, member) = (self.add_queue("otlp"), self.settings.member.clone());
+        let queue = self.add_queue("otlp");
+        let member = self.settings.member.clone();
         let export = move || runtime.block_on(collector::run(&queue, channel, &member));
         thread::Builder::new()
             .name("audit-otlp".to_owned())
@@ -135,7 +138,7 @@ impl Audit {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         for queue in &self.queues {
             while queue.counts().queued_bytes > 0 && Instant::now() < deadline {
-                thread::sleep(queue::GATHER);
+                thread::sleep(queue::BATCH_DELAY);
             }
             let Counts {
                 output,

@@ -6,16 +6,18 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tracing::{error, info};
 
-use crate::{Settings, record::gap_line};
+use crate::{Settings, record::dropped_line};
 
 /// A queue of this size is full: about 50,000 records.
 pub const MAX_QUEUED_BYTES: usize = 16 << 20;
+/// With `required`, a queue drops records only at this multiple of its size.
+const REQUIRED_HEADROOM: usize = 8;
 /// The size of a write or an export. A longer line is a chunk of its own.
 const CHUNK_BYTES: usize = 256 << 10;
 /// How long an output waits for more lines before it takes a chunk that is not full.
-pub(crate) const GATHER: Duration = Duration::from_millis(20);
+pub(crate) const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// The pause after a failure of an output.
-pub(crate) const RETRY: Duration = Duration::from_secs(1);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The counters of an output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,7 +37,7 @@ pub(crate) struct Queue {
     /// Beyond this, records are dropped.
     max_bytes: usize,
     state: Mutex<State>,
-    filled: Notify,
+    has_lines: Notify,
 }
 
 #[derive(Default)]
@@ -43,7 +45,7 @@ struct State {
     counts: Counts,
     chunks: VecDeque<Vec<u8>>,
     /// Records that were dropped since the last line.
-    gap: u64,
+    unreported_drops: u64,
     is_failing: bool,
 }
 
@@ -64,9 +66,14 @@ impl Queue {
         Self {
             member: settings.member.clone(),
             // The calls that were running when the queue became full still need space.
-            max_bytes: MAX_QUEUED_BYTES * if settings.required { 8 } else { 1 },
+            max_bytes: MAX_QUEUED_BYTES
+                * if settings.required {
+                    REQUIRED_HEADROOM
+                } else {
+                    1
+                },
             state: Mutex::new(state),
-            filled: Notify::new(),
+            has_lines: Notify::new(),
         }
     }
 
@@ -82,11 +89,11 @@ impl Queue {
         let mut state = self.state.lock();
         if state.counts.queued_bytes >= self.max_bytes {
             state.counts.dropped += 1;
-            state.gap += 1;
+            state.unreported_drops += 1;
             return;
         }
         if state.chunks.is_empty() {
-            self.filled.notify_one();
+            self.has_lines.notify_one();
         }
         state.counts.records += 1;
         state.append(line);
@@ -97,8 +104,8 @@ impl Queue {
         loop {
             let chunks = self.state.lock().chunks.len();
             match chunks {
-                0 => self.filled.notified().await,
-                1 => return GATHER,
+                0 => self.has_lines.notified().await,
+                1 => return BATCH_DELAY,
                 _ => return Duration::ZERO,
             }
         }
@@ -114,11 +121,12 @@ impl Queue {
         let mut state = self.state.lock();
         state.counts.queued_bytes -= chunk.len();
         state.counts.dropped += lost;
-        let gap = std::mem::take(&mut state.gap);
-        if gap > 0 {
-            state.append(&gap_line(&self.member, gap));
+        let unreported_drops = std::mem::take(&mut state.unreported_drops);
+        if unreported_drops > 0 {
+            state.append(&dropped_line(&self.member, unreported_drops));
         }
-        let (output, was_failing) = (state.counts.output, std::mem::take(&mut state.is_failing));
+        let output = state.counts.output;
+        let was_failing = std::mem::take(&mut state.is_failing);
         drop(state);
         if was_failing {
             info!(output, "the audit output works again");
@@ -126,7 +134,7 @@ impl Queue {
     }
 
     /// Logs the first of a series of failures.
-    pub fn report(&self, failure: &dyn Display) {
+    pub fn report_failure(&self, failure: &dyn Display) {
         let was_failing = std::mem::replace(&mut self.state.lock().is_failing, true);
         if !was_failing {
             let output = self.counts().output;

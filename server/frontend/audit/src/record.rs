@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::Settings;
 
 /// The record of a rejected call has at most this many operations, and this many bytes of each key or name. Otherwise a
-/// stranger could push all other records out of the files with a few large requests.
+/// client without credentials could push all other records out of the files with a few large requests.
 const MAX_REJECTED_OPERATIONS: usize = 16;
 const MAX_REJECTED_BYTES: usize = 512;
 /// Most lines fit.
@@ -94,7 +94,7 @@ impl Record<'_> {
 }
 
 /// The line that stands for records that were dropped.
-pub(crate) fn gap_line(member: &str, dropped: u64) -> Vec<u8> {
+pub(crate) fn dropped_line(member: &str, dropped: u64) -> Vec<u8> {
     to_line(&serde_json::json!({"time": Now, "member": member, "dropped": dropped}))
 }
 
@@ -119,23 +119,25 @@ fn escape_line_breaks(json: &str) -> String {
 struct Now;
 
 impl Serialize for Now {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         // Formatting the parts one by one would escape each of them.
-        to.serialize_str(&format!("{:.6}", Timestamp::now()))
+        serializer.serialize_str(&format!("{:.6}", Timestamp::now()))
     }
 }
 
 struct Line<'a>(Record<'a>, &'a Settings);
 
 impl Serialize for Line<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self(record, settings) = self;
         let (max_operations, max_bytes) = if record.is_rejected {
             (MAX_REJECTED_OPERATIONS, MAX_REJECTED_BYTES)
         } else {
             (usize::MAX, usize::MAX)
         };
-        let mut map = to.serialize_map(None)?;
+
+        // The caller.
+        let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("time", &Now)?;
         map.serialize_entry("member", &settings.member)?;
         for (name, text) in [("user", record.user), ("certificate", record.certificate)] {
@@ -149,6 +151,8 @@ impl Serialize for Line<'_> {
         if let Some(address) = record.address {
             map.serialize_entry("address", &address)?;
         }
+
+        // The request.
         map.serialize_entry("protocol", if record.is_rest { "rest" } else { "grpc" })?;
         map.serialize_entry("service", record.service)?;
         map.serialize_entry("method", record.method)?;
@@ -170,6 +174,8 @@ impl Serialize for Line<'_> {
                 None => map.serialize_entry(name, value)?,
             }
         }
+
+        // The outcome.
         map.serialize_entry("code", record.code)?;
         if let Some(error) = record.error {
             write_bytes(&mut map, "error", error.as_bytes(), max_bytes)?;
@@ -190,17 +196,21 @@ struct Operations<'a> {
 }
 
 impl Serialize for Operations<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(self.operations.iter().map(|one| Shown(one, *self)))
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(
+            self.operations
+                .iter()
+                .map(|operation| OperationEntry(operation, *self)),
+        )
     }
 }
 
-struct Shown<'a>(&'a Operation, Operations<'a>);
+struct OperationEntry<'a>(&'a Operation, Operations<'a>);
 
-impl Serialize for Shown<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+impl Serialize for OperationEntry<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self(operation, list) = self;
-        let mut map = to.serialize_map(None)?;
+        let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("type", &operation.kind)?;
         write_bytes(&mut map, "key", &operation.key, list.max_bytes)?;
         if !operation.range_end.is_empty() {

@@ -12,13 +12,18 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-/// A disk with its content and its size.
+/// A disk that can fill up. Clones share it.
 #[derive(Clone)]
-struct Disk(Arc<Mutex<(Vec<u8>, usize)>>);
+struct Disk(Arc<Mutex<DiskState>>);
+
+struct DiskState {
+    content: Vec<u8>,
+    size: usize,
+}
 
 impl Write for Disk {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let (content, size) = &mut *self.0.lock();
+        let DiskState { content, size } = &mut *self.0.lock();
         match bytes.len().min(*size - content.len()) {
             0 => Err(io::ErrorKind::StorageFull.into()),
             fits => content.write(&bytes[..fits]),
@@ -32,23 +37,21 @@ impl Write for Disk {
 
 impl Disk {
     fn attach(settings: Settings, size: usize) -> (Audit, Self) {
-        let (mut audit, disk) = (
-            Audit::new(settings),
-            Self(Arc::new((Vec::new(), size).into())),
-        );
+        let mut audit = Audit::new(settings);
+        let content = Vec::new();
+        let disk = Self(Arc::new(Mutex::new(DiskState { content, size })));
         audit.add_file(disk.clone()).unwrap();
         (audit, disk)
     }
 
     /// All records, after the disk has got space for them.
     fn records(&self, audit: &Audit) -> Vec<Value> {
-        self.0.lock().1 = usize::MAX;
+        self.0.lock().size = usize::MAX;
         while audit.counts()[0].queued_bytes > 0 {
             audit.drain();
         }
-        let text = String::from_utf8(self.0.lock().0.clone()).unwrap();
-        let lines = text.split_terminator(['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}']);
-        lines
+        let text = String::from_utf8(self.0.lock().content.clone()).unwrap();
+        text.split_terminator(['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}'])
             .map(|line| serde_json::from_str(line).unwrap())
             .collect()
     }
@@ -65,7 +68,7 @@ fn put(key: impl Into<Bytes>) -> Operation {
 }
 
 #[test]
-fn keys_cannot_forge_a_line_and_values_are_left_out_unless_asked() {
+fn keys_are_escaped_and_values_are_optional() {
     for values in [false, true] {
         let (audit, disk) = Disk::attach(
             Settings {
@@ -79,6 +82,7 @@ fn keys_cannot_forge_a_line_and_values_are_left_out_unless_asked() {
             operations: &[put(forged), put(&b"\xff"[..])],
             ..Record::default()
         });
+
         let records = disk.records(&audit);
         let mut expected = json!([
             {"type": "put", "key": forged, "lease": "1f", "valueBytes": 6},
@@ -97,7 +101,7 @@ fn keys_cannot_forge_a_line_and_values_are_left_out_unless_asked() {
 }
 
 #[test]
-fn only_the_record_of_a_rejected_call_is_cut() {
+fn only_rejected_calls_are_truncated() {
     let (audit, disk) = Disk::attach(Settings::default(), usize::MAX);
     let key = format!("a{}", "\u{e9}".repeat(1000));
     for is_rejected in [false, true] {
@@ -108,19 +112,21 @@ fn only_the_record_of_a_rejected_call_is_cut() {
             ..Record::default()
         });
     }
-    let [whole, cut] = &disk.records(&audit)[..] else {
+
+    let [complete, truncated] = &disk.records(&audit)[..] else {
         panic!("two records");
     };
-    assert_eq!(whole["operations"][99]["key"], key);
+    assert_eq!(complete["operations"][99]["key"], key);
+    // A rejected call keeps 16 operations, and 512 bytes of each key, cut between two characters.
     assert_eq!(
-        (&cut["moreOperations"], &cut["nameTruncated"]),
+        (&truncated["moreOperations"], &truncated["nameTruncated"]),
         (&json!(84), &json!(true))
     );
-    assert_eq!(cut["operations"][15]["key"], key[..511]);
+    assert_eq!(truncated["operations"][15]["key"], key[..511]);
 }
 
 #[test]
-fn a_full_disk_tears_no_line_and_dropped_records_are_counted_in_the_stream() {
+fn full_disk_keeps_lines_intact_and_counts_drops() {
     for required in [false, true] {
         let (audit, disk) = Disk::attach(
             Settings {
@@ -139,13 +145,16 @@ fn a_full_disk_tears_no_line_and_dropped_records_are_counted_in_the_stream() {
             });
         }
         assert_eq!(audit.must_refuse(), required);
+
         let mut records = disk.records(&audit);
         let dropped = audit.counts()[0].dropped;
         assert_eq!(dropped == 0, required);
         if !required {
             assert_eq!(records.pop().unwrap()["dropped"], dropped);
         }
-        let revisions = records.iter().map(|of| of["revision"].as_u64().unwrap());
+        let revisions = records
+            .iter()
+            .map(|record| record["revision"].as_u64().unwrap());
         assert!(revisions.eq(1..=count as u64 - dropped));
         assert!(!audit.must_refuse());
     }

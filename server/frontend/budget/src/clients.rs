@@ -39,9 +39,9 @@ pub struct Client {
     /// The part of `unread` that is in small responses.
     small_bytes: AtomicUsize,
     /// How often `unread` dropped to zero.
-    emptied: AtomicUsize,
+    times_emptied: AtomicUsize,
     /// Bytes that the client has read.
-    read: AtomicUsize,
+    read_bytes: AtomicUsize,
     task: OnceLock<AbortHandle>,
 }
 
@@ -59,8 +59,8 @@ impl Budget {
             budget: self.clone(),
             unread: AtomicUsize::new(0),
             small_bytes: AtomicUsize::new(0),
-            emptied: AtomicUsize::new(0),
-            read: AtomicUsize::new(0),
+            times_emptied: AtomicUsize::new(0),
+            read_bytes: AtomicUsize::new(0),
             task: OnceLock::new(),
         });
         let mut clients = self.0.clients.all.lock();
@@ -79,7 +79,7 @@ impl Budget {
     /// Runs one check for slow clients and disconnects them, even if no response waits.
     pub async fn disconnect_slow_clients(&self) {
         let check = self.0.clients.begin_check();
-        sleep_until(check.until).await;
+        sleep_until(check.deadline).await;
         check.finish();
     }
 }
@@ -103,21 +103,21 @@ impl Client {
     /// Sets the bytes of the small responses that wait in this connection. Returns those of all connections.
     pub fn count_small_responses(&self, bytes: usize) -> usize {
         let before = self.small_bytes.swap(bytes, Relaxed);
-        let all = &self.budget.0.clients.small_bytes;
+        let total = &self.budget.0.clients.small_bytes;
         if bytes > before {
             self.unread.fetch_add(bytes - before, Relaxed);
-            all.fetch_add(bytes - before, Relaxed);
+            total.fetch_add(bytes - before, Relaxed);
         } else if bytes < before {
-            self.read.fetch_add(before - bytes, Relaxed);
+            self.read_bytes.fetch_add(before - bytes, Relaxed);
             self.release(before - bytes);
-            all.fetch_sub(before - bytes, Relaxed);
+            total.fetch_sub(before - bytes, Relaxed);
         }
-        all.load(Relaxed)
+        total.load(Relaxed)
     }
 
     fn release(&self, bytes: usize) {
         if self.unread.fetch_sub(bytes, Relaxed) == bytes {
-            self.emptied.fetch_add(1, Relaxed);
+            self.times_emptied.fetch_add(1, Relaxed);
         }
     }
 }
@@ -131,7 +131,7 @@ impl Drop for Client {
 impl UnreadResponse {
     /// Records that the client has read `bytes` more.
     pub fn record_read(&self, bytes: usize) {
-        self.client.read.fetch_add(bytes, Relaxed);
+        self.client.read_bytes.fetch_add(bytes, Relaxed);
     }
 }
 
@@ -144,32 +144,34 @@ impl Drop for UnreadResponse {
 /// A check for slow clients: their progress at its start, and its deadline.
 #[derive(Debug)]
 pub(crate) struct SlowClientCheck {
-    pub until: Instant,
-    seen: Vec<Progress>,
+    pub deadline: Instant,
+    progress_at_start: Vec<Progress>,
 }
 
 /// The progress of one connection at the start of a check.
 #[derive(Debug)]
 struct Progress {
     client: Weak<Client>,
-    read: usize,
-    emptied: usize,
+    read_bytes: usize,
+    times_emptied: usize,
 }
 
 impl Clients {
     /// Records the progress of all connections with unread responses.
     pub fn begin_check(&self) -> SlowClientCheck {
         let clients = self.all.lock();
-        let clients = clients.iter().filter_map(Weak::upgrade);
-        let behind = clients.filter(|client| client.unread.load(Relaxed) > 0);
-        let seen = behind.map(|client| Progress {
-            read: client.read.load(Relaxed),
-            emptied: client.emptied.load(Relaxed),
-            client: Arc::downgrade(&client),
-        });
+        let progress = clients
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|client| client.unread.load(Relaxed) > 0)
+            .map(|client| Progress {
+                read_bytes: client.read_bytes.load(Relaxed),
+                times_emptied: client.times_emptied.load(Relaxed),
+                client: Arc::downgrade(&client),
+            });
         SlowClientCheck {
-            until: Instant::now() + SLOW_CLIENT_TIMEOUT,
-            seen: seen.collect(),
+            deadline: Instant::now() + SLOW_CLIENT_TIMEOUT,
+            progress_at_start: progress.collect(),
         }
     }
 }
@@ -177,18 +179,21 @@ impl Clients {
 impl SlowClientCheck {
     /// Disconnects the clients that have read too little since the start of the check.
     pub fn finish(self) {
-        for seen in self.seen {
-            let Some(client) = seen.client.upgrade() else {
+        for start in self.progress_at_start {
+            let Some(client) = start.client.upgrade() else {
                 continue;
             };
-            let read = client.read.load(Relaxed).wrapping_sub(seen.read);
-            if client.emptied.load(Relaxed) == seen.emptied
-                && read < MIN_READ_BYTES
+            let read_bytes = client
+                .read_bytes
+                .load(Relaxed)
+                .wrapping_sub(start.read_bytes);
+            if client.times_emptied.load(Relaxed) == start.times_emptied
+                && read_bytes < MIN_READ_BYTES
                 && let Some(task) = client.task.get()
             {
                 info!(
                     "waiting-bytes" = client.unread.load(Relaxed),
-                    "taken-bytes" = read,
+                    "taken-bytes" = read_bytes,
                     "disconnected a slow client: it does not read its responses, and other clients wait for memory"
                 );
                 task.abort();
@@ -220,37 +225,37 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_client_is_disconnected_when_others_wait() {
+    async fn slow_client_is_disconnected_when_others_wait() {
         let budget = Budget::new(6 * RESPONSE as u64);
-        let (reads, client) = connection(&budget, MIN_READ_BYTES / 5);
-        let (sleeps, _) = connection(&budget, 1);
+        let (reading, client) = connection(&budget, MIN_READ_BYTES / 5);
+        let (stalled, _) = connection(&budget, 1);
         sleep(SLOW_CLIENT_TIMEOUT * 10).await;
-        assert!(!sleeps.is_finished(), "no response waits");
+        assert!(!stalled.is_finished(), "no response waits");
         assert!(budget.wait_for_responses(RESPONSE).await.is_some());
-        assert!(sleeps.await.unwrap_err().is_cancelled());
-        assert!(!reads.is_finished());
+        assert!(stalled.await.unwrap_err().is_cancelled());
+        assert!(!reading.is_finished());
         assert_eq!(client.unread.load(Relaxed), RESPONSE);
-        reads.abort();
+        reading.abort();
     }
 
     #[tokio::test(start_paused = true)]
-    async fn small_responses_add_up_and_make_a_client_slow() {
+    async fn unread_small_responses_disconnect_slow_client() {
         let budget = Budget::unlimited();
-        let [reads, sleeps] = [(); 2].map(|()| budget.add_client());
-        let tasks = [&reads, &sleeps].map(|client| {
+        let [reading, stalled] = [(); 2].map(|()| budget.add_client());
+        let tasks = [&reading, &stalled].map(|client| {
             let task = tokio::spawn(std::future::pending::<()>());
             client.set_task(task.abort_handle());
             task
         });
-        assert_eq!(reads.count_small_responses(RESPONSE), RESPONSE);
-        assert_eq!(sleeps.count_small_responses(10), RESPONSE + 10);
+        assert_eq!(reading.count_small_responses(RESPONSE), RESPONSE);
+        assert_eq!(stalled.count_small_responses(10), RESPONSE + 10);
 
         let check = budget.0.clients.begin_check();
-        assert_eq!(reads.count_small_responses(5), 15);
+        assert_eq!(reading.count_small_responses(5), 15);
         check.finish();
         tokio::task::yield_now().await;
         assert_eq!(tasks.map(|task| task.is_finished()), [false, true]);
-        drop(sleeps);
+        drop(stalled);
         assert_eq!(budget.small_response_bytes(), 5);
     }
 }

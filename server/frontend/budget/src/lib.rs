@@ -1,4 +1,4 @@
-//! The memory that a server holds for its clients, and what happens at the limit.
+//! Backpressure: the memory that a server holds for its clients, and what happens at the limit.
 //!
 //! Owns: the shares of `--cairn-client-memory-bytes`, the order in which callers wait for them, and the disconnection of
 //! slow clients. [`Budget`] is the only entry. Each of its methods returns a guard, which counts bytes until it is

@@ -20,11 +20,13 @@ pub fn default_bytes() -> u64 {
 fn usable_bytes() -> Result<u64, sysinfo::Error> {
     let mut system = System::new()?;
     system.refresh_memory();
-    let own = Pid::from_u32(std::process::id());
-    let what = ProcessRefreshKind::nothing();
-    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[own]), false, what);
-    let group = system.process(own).and_then(Process::cgroup_limits);
-    let limit = group.map_or(u64::MAX, |group| group.total_memory);
+    let pid = Pid::from_u32(std::process::id());
+    let refresh_kind = ProcessRefreshKind::nothing();
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, refresh_kind);
+    let limit = system
+        .process(pid)
+        .and_then(Process::cgroup_limits)
+        .map_or(u64::MAX, |cgroup| cgroup.total_memory);
     Ok(limit.min(system.total_memory()))
 }
 
@@ -33,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_follows_the_machine() {
+    fn default_budget_fits_available_memory() {
         let usable = usable_bytes().unwrap();
         assert!((MIN_DEFAULT_BYTES..usable).contains(&default_bytes()));
     }

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn few_reads_may_be_large_and_small_results_free_their_permit() {
+    async fn small_result_releases_large_read_permit() {
         let budget = Budget::new(64 << 20);
         let mut large = Vec::new();
         loop {
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_response_for_a_full_share_is_read_again_in_its_turn() {
+    async fn read_is_repeated_when_share_is_full() {
         let budget = Budget::new(4 << 20);
         let unread = budget.0.responses.hold(1 << 20);
         let turn = budget.begin_read().await;

@@ -43,7 +43,7 @@ pub struct HeldRequest {
     requests: Arc<Requests>,
     bytes: usize,
     /// Whether its caller waits for other callers.
-    waits: bool,
+    is_waiting: bool,
 }
 
 impl Budget {
@@ -62,7 +62,7 @@ impl Budget {
             HeldRequest {
                 requests: Arc::clone(&self.0.requests),
                 bytes,
-                waits: false,
+                is_waiting: false,
             }
         })
     }
@@ -80,7 +80,7 @@ impl Budget {
             return Err(Exhausted);
         }
         requests.waiting_bytes.fetch_add(bytes, Relaxed);
-        held.waits = true;
+        held.is_waiting = true;
         Ok(Some(held))
     }
 }
@@ -117,7 +117,7 @@ impl Drop for ArrivingRequest {
 impl Drop for HeldRequest {
     fn drop(&mut self) {
         self.requests.bytes.fetch_sub(self.bytes, Relaxed);
-        if self.waits {
+        if self.is_waiting {
             self.requests.waiting_bytes.fetch_sub(self.bytes, Relaxed);
         }
     }
@@ -131,7 +131,7 @@ mod tests {
     const BYTES: u64 = 8 << 20;
 
     #[test]
-    fn requests_are_refused_while_others_use_the_share() {
+    fn requests_are_refused_when_share_is_full() {
         let budget = Budget::new(BYTES);
         assert!(budget.hold_request(MIN_COUNTED_BYTES - 1).is_none());
         let mut arriving = budget.begin_request();
@@ -145,15 +145,15 @@ mod tests {
     }
 
     #[test]
-    fn waiting_callers_leave_memory_for_others() {
+    fn waiting_callers_use_only_half_the_share() {
         let budget = Budget::new(BYTES);
-        let waits = budget.hold_waiting(3 << 19).unwrap();
+        let waiting = budget.hold_waiting(3 << 19).unwrap();
         let refused = budget.hold_waiting(MIN_COUNTED_BYTES);
         assert_eq!(refused.unwrap_err(), Exhausted);
         let small = budget.hold_waiting(MIN_COUNTED_BYTES - 1);
         assert!(small.unwrap().is_none());
         assert_eq!(budget.begin_request().add(1), Ok(()));
-        drop(waits);
+        drop(waiting);
         drop(budget.hold_waiting(MIN_COUNTED_BYTES).unwrap());
         assert_eq!(budget.0.requests.bytes.load(Relaxed), 0);
     }

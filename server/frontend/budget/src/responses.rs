@@ -24,7 +24,7 @@ pub(crate) struct Responses {
     max_bytes: usize,
     bytes: AtomicUsize,
     /// Locked by the first waiter. It holds the current check for slow clients, which the next waiter continues.
-    next: Mutex<Option<SlowClientCheck>>,
+    first_waiter: Mutex<Option<SlowClientCheck>>,
     freed: Notify,
 }
 
@@ -66,7 +66,7 @@ impl Responses {
         Arc::new(Self {
             max_bytes,
             bytes: AtomicUsize::new(0),
-            next: Mutex::new(None),
+            first_waiter: Mutex::new(None),
             freed: Notify::new(),
         })
     }
@@ -77,11 +77,11 @@ impl Responses {
 
     /// Waits in order of arrival until the share is not full, then reserves `bytes`.
     pub async fn reserve(self: &Arc<Self>, bytes: usize, clients: &Clients) -> Reservation {
-        let mut check = self.next.lock().await;
+        let mut check = self.first_waiter.lock().await;
         while self.is_full() {
-            let until = check.get_or_insert_with(|| clients.begin_check()).until;
+            let deadline = check.get_or_insert_with(|| clients.begin_check()).deadline;
             // `Notify` stores a permit, so a release since the check above is not missed.
-            if timeout_at(until, self.freed.notified()).await.is_err()
+            if timeout_at(deadline, self.freed.notified()).await.is_err()
                 && let Some(check) = check.take()
             {
                 check.finish();
@@ -126,7 +126,8 @@ mod tests {
         assert!(budget.admits_response(LARGE_RESPONSE_BYTES));
         let (done, mut order) = tokio::sync::mpsc::unbounded_channel();
         for n in 0..3 {
-            let (done, budget) = (done.clone(), budget.clone());
+            let done = done.clone();
+            let budget = budget.clone();
             tokio::spawn(async move { done.send((n, budget.wait_for_responses(SHARE).await)) });
             tokio::task::yield_now().await;
         }

@@ -13,9 +13,9 @@ use std::{
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Semaphore, time::Instant};
 
-use crate::{Reason, Refusal, Rule, Stored, bucket::Bucket, stored::Meter};
+use crate::{Reason, Refusal, Rule, Stored, bucket::Bucket, stored::CountedPrefix};
 
-/// Whose account it is.
+/// The client or prefix that the account belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Subject {
     /// An etcd user, or the common name of a certificate.
@@ -58,7 +58,7 @@ impl fmt::Display for Subject {
 /// What an account has used. Totals count from its creation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Usage {
-    /// Whose account it is.
+    /// The client or prefix that the account belongs to.
     pub subject: Subject,
     /// Its limits.
     pub rule: Rule,
@@ -89,8 +89,8 @@ pub struct Account {
 
 /// The limit on the bytes under a prefix.
 #[derive(Clone)]
-pub(crate) struct KeyLimit {
-    pub meter: Meter,
+pub(crate) struct StorageLimit {
+    pub prefix: CountedPrefix,
     pub bytes: u64,
 }
 
@@ -100,7 +100,7 @@ pub(crate) struct State {
     pub request_rate: Option<Bucket>,
     pub byte_rate: Option<Bucket>,
     pub concurrency: Option<Arc<Semaphore>>,
-    pub keys: Option<KeyLimit>,
+    pub storage_limit: Option<StorageLimit>,
     /// The cost of the calls that wait.
     pub waiting_bytes: usize,
     /// A moving average of its responses.
@@ -131,7 +131,7 @@ impl Account {
         })
     }
 
-    /// Whose account it is.
+    /// The client or prefix that the account belongs to.
     pub fn subject(&self) -> &Subject {
         &self.subject
     }
@@ -140,30 +140,31 @@ impl Account {
         self.state.lock()
     }
 
-    pub(crate) fn set_rule(&self, rule: Rule, keys: Option<KeyLimit>) {
+    pub(crate) fn set_rule(&self, rule: Rule, storage_limit: Option<StorageLimit>) {
         let mut state = self.lock();
-        let (requests, bytes) = (state.request_rate, state.byte_rate);
+        let old_request_rate = state.request_rate;
+        let old_byte_rate = state.byte_rate;
         let rate = rule.requests_per_second;
-        state.request_rate = rate.map(|rate| Bucket::new(rate, rule.burst(), requests));
+        state.request_rate = rate.map(|rate| Bucket::new(rate, rule.burst(), old_request_rate));
         let rate = rule.bytes_per_second.map(|rate| rate.0 as f64);
-        state.byte_rate = rate.map(|rate| Bucket::new(rate, rate, bytes));
+        state.byte_rate = rate.map(|rate| Bucket::new(rate, rate, old_byte_rate));
         if rule.concurrent_requests != state.rule.concurrent_requests {
             // Calls that run or wait finish under the old limit.
             let permits = rule.concurrent_requests;
             state.concurrency = permits.map(|permits| Arc::new(Semaphore::new(permits as usize)));
         }
-        state.keys = keys;
+        state.storage_limit = storage_limit;
         state.rule = rule;
     }
 
     pub(crate) fn idle_for(&self) -> Duration {
         let called_at = self.lock().called_at;
-        called_at.map_or(Duration::MAX, |at| at.elapsed())
+        called_at.map_or(Duration::MAX, |called_at| called_at.elapsed())
     }
 
     pub(crate) fn usage(&self, stored: &Stored) -> Usage {
         let state = self.lock();
-        let keys = state.keys.as_ref();
+        let storage_limit = state.storage_limit.as_ref();
         Usage {
             subject: self.subject.clone(),
             rule: state.rule.clone(),
@@ -174,7 +175,8 @@ impl Account {
             running: state.running,
             watches: state.watches,
             leases: state.leases,
-            stored_bytes: keys.and_then(|keys| stored.bytes(&keys.meter)),
+            stored_bytes: storage_limit
+                .and_then(|storage_limit| stored.bytes(&storage_limit.prefix)),
         }
     }
 

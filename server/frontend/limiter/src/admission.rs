@@ -1,4 +1,4 @@
-//! The way of one call through its limits.
+//! Admits one call: it passes rates, concurrency limits, the fair share and storage limits, in this order.
 
 use std::{fmt, iter::once, sync::Arc, time::Duration};
 
@@ -15,11 +15,11 @@ const MAX_WAITING_BYTES: usize = 16 << 20;
 /// What a waiting call costs besides its request. So about 4000 small calls can wait.
 const CALL_BYTES: usize = 4 << 10;
 /// A call takes one seat, and another one for each of this many bytes of its request and its expected response.
-const SEAT_BYTES: usize = 16 << 10;
+const BYTES_PER_SEAT: usize = 16 << 10;
 /// Or for each of this many keys that it goes through, if that is more.
-const SEAT_KEYS: u64 = 256;
+const KEYS_PER_SEAT: u64 = 256;
 /// And another one for each of this many operations of a transaction.
-const SEAT_OPERATIONS: usize = 4;
+const OPERATIONS_PER_SEAT: usize = 4;
 /// A write that is faster than this takes more seats, in proportion. A slow write mostly waits for disks and other
 /// members, and many can share that wait. A fast one is mostly work, and 32 of them would keep the processors busy.
 const SLOW_WRITE: Duration = Duration::from_millis(4);
@@ -29,8 +29,10 @@ const MAX_WRITE_SEATS: u64 = 8;
 const REFUSAL_DELAY: Duration = Duration::from_secs(1);
 /// The time to wait after a refusal that no rate caused.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The part of its timeout that a call may wait. It needs time to run, and a refusal must arrive in time.
+const MAX_WAIT_SHARE: f64 = 0.8;
 /// The weight of the newest call in a moving average is one in this many.
-const AVERAGED: u32 = 8;
+const AVERAGE_WINDOW: u32 = 8;
 
 /// What a call needs.
 pub struct Demand<'a> {
@@ -55,10 +57,15 @@ pub struct Demand<'a> {
 }
 
 impl Demand<'_> {
+    /// The caller's account, and then those of the prefixes.
+    fn accounts(&self) -> impl Iterator<Item = &Arc<Account>> {
+        once(&self.client).chain(&self.prefixes)
+    }
+
     /// Its seats, if request and response have `bytes` together, and the client's writes take `write_time`.
     fn seats(&self, bytes: usize, write_time: Duration) -> u32 {
-        let more = (self.scanned_keys / SEAT_KEYS).max((bytes / SEAT_BYTES) as u64);
-        let mut seats = 1 + more + (self.operations / SEAT_OPERATIONS) as u64;
+        let for_size = (self.scanned_keys / KEYS_PER_SEAT).max((bytes / BYTES_PER_SEAT) as u64);
+        let mut seats = 1 + for_size + (self.operations / OPERATIONS_PER_SEAT) as u64;
         if self.is_write {
             let for_speed = SLOW_WRITE.div_duration_f64(write_time).ceil() as u64;
             seats = seats.max(for_speed.min(MAX_WRITE_SEATS));
@@ -163,13 +170,13 @@ impl Permit {
             let mut state = account.lock();
             state.bytes += response_bytes as u64;
             if self.is_short {
-                let kept = state.response_bytes - state.response_bytes / AVERAGED as usize;
-                state.response_bytes = kept + response_bytes / AVERAGED as usize;
+                let decayed = state.response_bytes - state.response_bytes / AVERAGE_WINDOW as usize;
+                state.response_bytes = decayed + response_bytes / AVERAGE_WINDOW as usize;
             }
             if let Some(began) = self.write_began {
-                let kept = state.write_time - state.write_time / AVERAGED;
+                let decayed = state.write_time - state.write_time / AVERAGE_WINDOW;
                 // One stall must not make the next hundred writes look slow.
-                state.write_time = kept + (now - began).min(2 * SLOW_WRITE) / AVERAGED;
+                state.write_time = decayed + (now - began).min(2 * SLOW_WRITE) / AVERAGE_WINDOW;
             }
             if let Some(bucket) = &mut state.byte_rate {
                 bucket.take(response_bytes as f64 - self.expected_bytes as f64, now);
@@ -223,19 +230,23 @@ impl Limiter {
     /// # Errors
     /// It would wait for too long, or it would exceed the stored bytes.
     pub async fn admit(&self, demand: Demand<'_>) -> Result<Permit, Refusal> {
-        let (client, now) = (&demand.client, Instant::now());
-        let accounts = || once(client).chain(&demand.prefixes);
-        let mut patience = self.accounts.read().rules.max_wait();
+        let client = &demand.client;
+        let now = Instant::now();
+        let mut max_wait = self.accounts.read().rules.max_wait();
         if let Some(deadline) = demand.deadline {
-            // The call needs time to run, and a refusal must arrive before the client gives up.
-            patience = patience.min(deadline.saturating_duration_since(now).mul_f64(0.8));
+            max_wait = max_wait.min(
+                deadline
+                    .saturating_duration_since(now)
+                    .mul_f64(MAX_WAIT_SHARE),
+            );
         }
-        let until = now + patience;
+        let until = now + max_wait;
         let mut waiting = Waiting {
             client,
             cost: CALL_BYTES + demand.bytes,
             has_begun: false,
         };
+
         let (expected_bytes, write_time, weight) = {
             let mut state = client.lock();
             state.called_at = Some(now);
@@ -248,43 +259,13 @@ impl Limiter {
         };
         let bytes = demand.bytes + expected_bytes;
 
-        if let Some((wait, account, reason)) = longest_wait(accounts(), now) {
-            let is_counted = waiting.begin();
-            if wait > patience {
-                let delay = is_counted.map_or(Duration::ZERO, |()| patience.min(REFUSAL_DELAY));
-                sleep(delay).await;
-                let left = wait.saturating_sub(delay);
-                return Err(account.refuse(reason, Some(left)));
-            }
-            is_counted?;
-            take_tokens(accounts(), bytes, now);
-            // Otherwise a client that reconnects would wait for the calls that its old connection has lost.
-            let refund = guard((), |()| return_tokens(accounts(), bytes));
-            sleep_until(now + wait).await;
-            ScopeGuard::into_inner(refund);
-        } else {
-            take_tokens(accounts(), bytes, now);
-        }
-
-        let mut permits = Vec::new();
-        for account in accounts().filter(|_| demand.is_short) {
-            let Some(semaphore) = account.lock().concurrency.clone() else {
-                continue;
-            };
-            if let Ok(permit) = Arc::clone(&semaphore).try_acquire_owned() {
-                permits.push(permit);
-                continue;
-            }
-            waiting.begin()?;
-            let Ok(Ok(permit)) = timeout_at(until, semaphore.acquire_owned()).await else {
-                return Err(account.refuse(Reason::Concurrency, Some(RETRY_AFTER)));
-            };
-            permits.push(permit);
-        }
+        wait_for_rates(&demand, &mut waiting, bytes, now, max_wait).await?;
+        let permits = acquire_concurrency(&demand, &mut waiting, until).await?;
 
         let width = demand.seats(bytes, write_time);
-        let shares = Some(&self.shares).filter(|_| demand.is_short);
-        let mut seat = shares.and_then(|shares| shares.ask(client.id, weight, width, now));
+        let mut seat = Some(&self.shares)
+            .filter(|_| demand.is_short)
+            .and_then(|shares| shares.request_seats(client.id, weight, width, now));
         if let Some(seat) = seat.as_mut().filter(|seat| !seat.is_granted()) {
             waiting.begin()?;
             if timeout_at(until, seat.wait()).await.is_err() {
@@ -292,25 +273,9 @@ impl Limiter {
             }
         }
 
-        let mut reserved = Vec::new();
-        for account in accounts() {
-            let Some(keys) = account.lock().keys.clone() else {
-                continue;
-            };
-            let bytes = (demand.growth)(&keys.meter);
-            if bytes == 0 {
-                continue;
-            }
-            if self.stored.bytes(&keys.meter).is_none() {
-                waiting.begin()?;
-                // After that, only the bytes that were written since count.
-                let _ = timeout_at(until, self.stored.wait_counted(&keys.meter)).await;
-            }
-            let reservation = self.stored.reserve(&keys, bytes);
-            reserved.push(reservation.map_err(|reason| account.refuse(reason, None))?);
-        }
+        let reserved = self.reserve_storage(&demand, &mut waiting, until).await?;
 
-        for account in accounts() {
+        for account in demand.accounts() {
             let mut state = account.lock();
             state.requests += 1;
             state.delayed += u64::from(waiting.has_begun);
@@ -329,6 +294,85 @@ impl Limiter {
             _reserved: reserved,
         })
     }
+
+    /// Reserves the bytes that a call can add, under each storage limit that applies to it.
+    async fn reserve_storage(
+        &self,
+        demand: &Demand<'_>,
+        waiting: &mut Waiting<'_>,
+        until: Instant,
+    ) -> Result<Vec<Reserved>, Refusal> {
+        let mut reserved = Vec::new();
+        for account in demand.accounts() {
+            let Some(limit) = account.lock().storage_limit.clone() else {
+                continue;
+            };
+            let bytes = (demand.growth)(&limit.prefix);
+            if bytes == 0 {
+                continue;
+            }
+            if self.stored.bytes(&limit.prefix).is_none() {
+                waiting.begin()?;
+                // After that, only the bytes that were written since count.
+                let _ = timeout_at(until, self.stored.wait_counted(&limit.prefix)).await;
+            }
+            let reservation = self.stored.reserve(&limit, bytes);
+            reserved.push(reservation.map_err(|reason| account.refuse(reason, None))?);
+        }
+        Ok(reserved)
+    }
+}
+
+/// Takes the tokens of a call of `bytes`, and waits until its rates allow it.
+async fn wait_for_rates(
+    demand: &Demand<'_>,
+    waiting: &mut Waiting<'_>,
+    bytes: usize,
+    now: Instant,
+    max_wait: Duration,
+) -> Result<(), Refusal> {
+    let Some((wait, account, reason)) = longest_wait(demand.accounts(), now) else {
+        take_tokens(demand.accounts(), bytes, now);
+        return Ok(());
+    };
+    let counted = waiting.begin();
+    if wait > max_wait {
+        let delay = counted.map_or(Duration::ZERO, |()| max_wait.min(REFUSAL_DELAY));
+        sleep(delay).await;
+        return Err(account.refuse(reason, Some(wait.saturating_sub(delay))));
+    }
+    counted?;
+
+    take_tokens(demand.accounts(), bytes, now);
+    // Otherwise a client that reconnects would wait for the calls that its old connection has lost.
+    let refund = guard((), |()| return_tokens(demand.accounts(), bytes));
+    sleep_until(now + wait).await;
+    ScopeGuard::into_inner(refund);
+    Ok(())
+}
+
+/// Takes a permit of each account that limits its concurrent requests. Only short calls need them.
+async fn acquire_concurrency(
+    demand: &Demand<'_>,
+    waiting: &mut Waiting<'_>,
+    until: Instant,
+) -> Result<Vec<OwnedSemaphorePermit>, Refusal> {
+    let mut permits = Vec::new();
+    for account in demand.accounts().filter(|_| demand.is_short) {
+        let Some(semaphore) = account.lock().concurrency.clone() else {
+            continue;
+        };
+        if let Ok(permit) = Arc::clone(&semaphore).try_acquire_owned() {
+            permits.push(permit);
+            continue;
+        }
+        waiting.begin()?;
+        let Ok(Ok(permit)) = timeout_at(until, semaphore.acquire_owned()).await else {
+            return Err(account.refuse(Reason::Concurrency, Some(RETRY_AFTER)));
+        };
+        permits.push(permit);
+    }
+    Ok(permits)
 }
 
 /// The rate that makes a call wait the longest; `None` if it need not wait.
@@ -346,8 +390,10 @@ fn longest_wait<'a>(
             Some((bucket.as_mut()?.wait_for(tokens, now), account, reason))
         })
     });
-    let longest = waits.flatten().max_by_key(|(wait, ..)| *wait);
-    longest.filter(|(wait, ..)| !wait.is_zero())
+    waits
+        .flatten()
+        .max_by_key(|(wait, ..)| *wait)
+        .filter(|(wait, ..)| !wait.is_zero())
 }
 
 /// Takes the tokens of a call of `bytes`.

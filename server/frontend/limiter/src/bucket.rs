@@ -20,18 +20,18 @@ impl Bucket {
     /// A bucket that continues `before`, or a full one. A raised rate pays the debt sooner.
     pub fn new(per_second: f64, capacity: f64, before: Option<Self>) -> Self {
         let now = Instant::now();
-        let left = before.map_or(capacity, |mut before| before.fill(now));
+        let tokens = before.map_or(capacity, |mut before| before.refill(now));
         Self {
             per_second,
             capacity,
-            tokens: left.min(capacity),
+            tokens: tokens.min(capacity),
             filled_at: now,
         }
     }
 
-    fn fill(&mut self, now: Instant) -> f64 {
-        let passed = now.saturating_duration_since(self.filled_at);
-        let tokens = self.tokens + passed.as_secs_f64() * self.per_second;
+    fn refill(&mut self, now: Instant) -> f64 {
+        let elapsed = now.saturating_duration_since(self.filled_at);
+        let tokens = self.tokens + elapsed.as_secs_f64() * self.per_second;
         self.tokens = tokens.clamp(-MAX_DEBT.as_secs_f64() * self.per_second, self.capacity);
         self.filled_at = self.filled_at.max(now);
         self.tokens
@@ -39,12 +39,12 @@ impl Bucket {
 
     /// The time until it has `tokens`.
     pub fn wait_for(&mut self, tokens: f64, now: Instant) -> Duration {
-        let missing = (tokens - self.fill(now)).max(0.0);
+        let missing = (tokens - self.refill(now)).max(0.0);
         Duration::from_secs_f64(missing / self.per_second)
     }
 
     /// Takes tokens. A negative number returns some.
     pub fn take(&mut self, tokens: f64, now: Instant) {
-        self.tokens = self.fill(now) - tokens;
+        self.tokens = self.refill(now) - tokens;
     }
 }

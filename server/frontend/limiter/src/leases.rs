@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use crate::Held;
 
 /// Leases that one sweep checks.
-const SWEPT: usize = 4096;
+const LEASES_PER_SWEEP: usize = 4096;
 
 /// The leases that count for an account.
 #[derive(Default)]
@@ -39,7 +39,11 @@ impl Leases {
             .held
             .range(state.next.unwrap_or(i64::MIN)..)
             .map(|(id, _)| *id);
-        let ended: Vec<i64> = ids.by_ref().take(SWEPT).filter(|id| !exists(*id)).collect();
+        let ended: Vec<i64> = ids
+            .by_ref()
+            .take(LEASES_PER_SWEEP)
+            .filter(|id| !exists(*id))
+            .collect();
         state.next = ids.next();
         for id in ended {
             state.held.remove(&id);

@@ -29,7 +29,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use parking_lot::RwLock;
 
-use self::{account::KeyLimit, shares::Shares};
+use self::{account::StorageLimit, shares::Shares};
 pub use self::{
     account::{Account, Held, Subject, Usage},
     admission::{Demand, Permit, Reason, Refusal},
@@ -74,13 +74,16 @@ impl Accounts {
     fn find(&self, subject: &Subject) -> Option<&Arc<Account>> {
         let accounts = self.of_kind(subject);
         let shared = || self.addresses.get(&Subject::Others);
-        let own = accounts.get(subject);
-        own.or_else(|| shared().filter(|_| accounts.len() >= MAX_ACCOUNTS))
+        accounts
+            .get(subject)
+            .or_else(|| shared().filter(|_| accounts.len() >= MAX_ACCOUNTS))
     }
 
     fn all(&self) -> impl Iterator<Item = &Arc<Account>> {
-        let clients = self.users.values().chain(self.addresses.values());
-        clients.chain(&self.prefixes)
+        self.users
+            .values()
+            .chain(self.addresses.values())
+            .chain(&self.prefixes)
     }
 }
 
@@ -90,8 +93,11 @@ impl Limiter {
         let mut accounts = self.accounts.write();
         let subjects = rules.prefix_subjects();
         let prefixes = subjects.into_iter().map(|subject| {
-            let known = accounts.prefixes.iter().find(|of| *of.subject() == subject);
-            known.map_or_else(|| Account::new(subject), Arc::clone)
+            accounts
+                .prefixes
+                .iter()
+                .find(|account| *account.subject() == subject)
+                .map_or_else(|| Account::new(subject), Arc::clone)
         });
         accounts.prefixes = prefixes.collect();
         self.shares.set_seats(rules.seats());
@@ -102,13 +108,14 @@ impl Limiter {
     }
 
     fn apply_rule(&self, rules: &Rules, account: &Account) {
-        let rule = rules.rule_of(account.subject());
-        let keys = rule.stored_limit(account.subject());
-        let keys = keys.map(|(prefix, bytes)| KeyLimit {
-            meter: self.stored.meter(&prefix),
-            bytes,
-        });
-        account.set_rule(rule, keys);
+        let rule = rules.rule_for(account.subject());
+        let storage_limit =
+            rule.stored_limit(account.subject())
+                .map(|(prefix, bytes)| StorageLimit {
+                    prefix: self.stored.track_prefix(&prefix),
+                    bytes,
+                });
+        account.set_rule(rule, storage_limit);
     }
 
     /// The account of a client. It is created with the client's first call.
@@ -166,11 +173,13 @@ impl Limiter {
     /// What each account uses: prefixes first, then the clients with the most requests.
     pub fn usage(&self) -> Vec<Usage> {
         let accounts: Vec<_> = self.accounts.read().all().cloned().collect();
-        let usage = accounts.iter().map(|account| account.usage(&self.stored));
-        let mut usage: Vec<Usage> = usage.collect();
-        usage.sort_by_cached_key(|of| {
-            let is_client = !matches!(of.subject, Subject::Prefix(_));
-            (is_client, std::cmp::Reverse(of.requests + of.refused))
+        let mut usage: Vec<Usage> = accounts
+            .iter()
+            .map(|account| account.usage(&self.stored))
+            .collect();
+        usage.sort_by_cached_key(|usage| {
+            let is_client = !matches!(usage.subject, Subject::Prefix(_));
+            (is_client, std::cmp::Reverse(usage.requests + usage.refused))
         });
         usage
     }

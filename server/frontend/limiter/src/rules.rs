@@ -19,12 +19,12 @@ const MAX_RULES: usize = 1000;
 const DEFAULT_WAIT: Duration = Duration::from_secs(3);
 const MAX_WAIT_SECONDS: f64 = 60.0;
 /// The range of a rate. It keeps each wait within what a timer can hold.
-const RATES: std::ops::RangeInclusive<f64> = 0.001..=1e9;
+const RATE_RANGE: std::ops::RangeInclusive<f64> = 0.001..=1e9;
 const DEFAULT_SEATS: u32 = 32;
 /// Maximum of seats, weights and concurrent requests.
 const MAX_COUNT: u32 = 1_000_000;
 /// Stands for the client's name in `keyPrefix`.
-const NAME: &str = "{user}";
+const USER_PLACEHOLDER: &str = "{user}";
 /// Only a rule with exactly this name limits this user, so that a rule for all cannot lock out the administrator.
 const ROOT: &str = "root";
 /// In a prefix, these show a wildcard, a template or a regular expression.
@@ -42,7 +42,7 @@ pub struct Rules {
     clients: Option<Vec<Rule>>,
     prefixes: Option<Vec<Rule>>,
     /// An empty value, as `fairShare:` alone, means the default.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "default_if_empty")]
     fair_share: Option<FairShare>,
     max_wait_seconds: Option<f64>,
 }
@@ -53,8 +53,10 @@ struct FairShare {
     seats: Option<u32>,
 }
 
-fn present<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<FairShare>, D::Error> {
-    Option::deserialize(from).map(|given| Some(given.unwrap_or_default()))
+fn default_if_empty<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<FairShare>, D::Error> {
+    Option::deserialize(deserializer).map(|value| Some(value.unwrap_or_default()))
 }
 
 /// The limits of each client that it matches, or of one prefix. What is not set has no limit.
@@ -84,8 +86,8 @@ impl Rules {
     /// # Errors
     /// The place of the problem, and how to fix it.
     pub fn parse(bytes: &[u8]) -> Result<Self, Error> {
-        let text = str::from_utf8(bytes);
-        let text = text.map_err(|_| Error("it is not UTF-8: save it in that encoding".into()))?;
+        let text = str::from_utf8(bytes)
+            .map_err(|_| Error("it is not UTF-8: save it in that encoding".into()))?;
         let rules: Option<Self> = serde_saphyr::from_str(text.trim_start_matches('\u{feff}'))
             .map_err(|error| Error(error.without_snippet().to_string()))?;
         let rules = rules.unwrap_or_default();
@@ -94,7 +96,10 @@ impl Rules {
     }
 
     fn check(&self) -> Result<(), String> {
-        if (self.max_wait_seconds).is_some_and(|wait| !(0.0..=MAX_WAIT_SECONDS).contains(&wait)) {
+        if self
+            .max_wait_seconds
+            .is_some_and(|wait| !(0.0..=MAX_WAIT_SECONDS).contains(&wait))
+        {
             return Err(format!("maxWaitSeconds must be 0 to {MAX_WAIT_SECONDS}"));
         }
         check_count("fairShare.seats", self.seats())?;
@@ -103,19 +108,19 @@ impl Rules {
                 return Err(format!("{list} has more than {MAX_RULES} rules"));
             }
         }
-        for (at, rule) in self.clients().iter().enumerate() {
-            let checked = rule.check_for_client(&self.clients()[..at]);
-            checked.map_err(|problem| format!("clients[{at}]: {problem}"))?;
+        for (index, rule) in self.clients().iter().enumerate() {
+            rule.check_for_client(&self.clients()[..index])
+                .map_err(|problem| format!("clients[{index}]: {problem}"))?;
         }
         let mut seen = HashSet::new();
-        for (at, rule) in self.prefixes().iter().enumerate() {
+        for (index, rule) in self.prefixes().iter().enumerate() {
             let checked = match rule.check_for_prefix() {
                 Ok(()) if !seen.insert(&rule.prefix) => {
                     Err("an earlier rule has the same prefix: join the two".to_owned())
                 }
                 checked => checked,
             };
-            checked.map_err(|problem| format!("prefixes[{at}]: {problem}"))?;
+            checked.map_err(|problem| format!("prefixes[{index}]: {problem}"))?;
         }
         Ok(())
     }
@@ -125,13 +130,16 @@ impl Rules {
     pub fn find_unmatchable(&self) -> Option<String> {
         let lists = [("clients", self.clients()), ("prefixes", self.prefixes())];
         lists.into_iter().find_map(|(list, rules)| {
-            let rules_to_check = rules.iter().enumerate();
-            let mut rules_to_check = rules_to_check.filter(|(_, rule)| rule.literal != Some(true));
-            rules_to_check.find_map(|(at, rule)| {
-                let problem = rule.find_unmatchable_name(&rules[..at]);
-                let problem = problem.or_else(|| rule.find_pattern())?;
-                Some(format!("{list}[{at}]: {problem}"))
-            })
+            rules
+                .iter()
+                .enumerate()
+                .filter(|(_, rule)| rule.literal != Some(true))
+                .find_map(|(index, rule)| {
+                    let problem = rule
+                        .find_unmatchable_name(&rules[..index])
+                        .or_else(|| rule.find_pattern())?;
+                    Some(format!("{list}[{index}]: {problem}"))
+                })
         })
     }
 
@@ -145,23 +153,29 @@ impl Rules {
 
     /// The prefixes that have a rule, in order.
     pub(crate) fn prefix_subjects(&self) -> Vec<Subject> {
-        let prefixes = self.prefixes().iter();
-        let mut prefixes: Vec<_> = prefixes.filter_map(|of| of.prefix.as_deref()).collect();
+        let mut prefixes: Vec<_> = self
+            .prefixes()
+            .iter()
+            .filter_map(|rule| rule.prefix.as_deref())
+            .collect();
         prefixes.sort_unstable();
         let subject = |prefix| Subject::Prefix(Arc::from(prefix));
         prefixes.into_iter().map(subject).collect()
     }
 
     /// The first rule that matches, or one without limits.
-    pub(crate) fn rule_of(&self, subject: &Subject) -> Rule {
+    pub(crate) fn rule_for(&self, subject: &Subject) -> Rule {
         let name = subject.name();
         let found = match subject {
-            Subject::Prefix(_) => {
-                let mut rules = self.prefixes().iter();
-                rules.find(|rule| rule.prefix.as_ref() == Some(&name))
-            }
+            Subject::Prefix(_) => self
+                .prefixes()
+                .iter()
+                .find(|rule| rule.prefix.as_ref() == Some(&name)),
             Subject::Address(Some(address)) => self.clients().iter().find(|rule| {
-                rule.matches(&name) || rule.network().is_some_and(|own| own.contains(address))
+                rule.matches(&name)
+                    || rule
+                        .network()
+                        .is_some_and(|network| network.contains(address))
             }),
             _ => self.clients().iter().find(|rule| rule.matches(&name)),
         };
@@ -170,12 +184,13 @@ impl Rules {
 
     /// The seats of the fair share; `None` if it is off.
     pub(crate) fn seats(&self) -> Option<u32> {
-        let share = self.fair_share;
-        share.map(|share| share.seats.unwrap_or(DEFAULT_SEATS))
+        self.fair_share
+            .map(|share| share.seats.unwrap_or(DEFAULT_SEATS))
     }
 
     pub(crate) fn max_wait(&self) -> Duration {
-        (self.max_wait_seconds).map_or(DEFAULT_WAIT, Duration::from_secs_f64)
+        self.max_wait_seconds
+            .map_or(DEFAULT_WAIT, Duration::from_secs_f64)
     }
 }
 
@@ -191,8 +206,10 @@ impl Rule {
     /// Its name as a network. An address is a network of one, in any of its spellings.
     fn network(&self) -> Option<IpNet> {
         let name = self.name.as_deref()?;
-        let address = name.trim_matches(['[', ']']).parse::<IpAddr>();
-        let address = address.map(|address| address.to_canonical().into());
+        let address = name
+            .trim_matches(['[', ']'])
+            .parse::<IpAddr>()
+            .map(|address| address.to_canonical().into());
         address.ok().or_else(|| name.parse().ok())
     }
 
@@ -200,9 +217,9 @@ impl Rule {
         let name = self.name.as_deref()?;
         if let Some(network) = self.network() {
             let covers = |rule: &Self| rule.network().is_some_and(|other| other.contains(&network));
-            let at = earlier.iter().position(covers)?;
+            let index = earlier.iter().position(covers)?;
             return Some(format!(
-                "{name:?} would never apply, because clients[{at}] matches first: move it up"
+                "{name:?} would never apply, because clients[{index}] matches first: move it up"
             ));
         }
         let start = name.split(['/', ',', '-', ' ']).next().unwrap_or_default();
@@ -210,7 +227,7 @@ impl Rule {
             "is not an address or a network: give one, such as 10.0.0.0/8, without a port"
         } else if name.trim() != name {
             "begins or ends with a space: remove it"
-        } else if name.contains(NAME) {
+        } else if name.contains(USER_PLACEHOLDER) {
             "has a placeholder, which only keyPrefix can have: write \"*\" for each client"
         } else {
             return None;
@@ -220,12 +237,16 @@ impl Rule {
 
     fn find_pattern(&self) -> Option<String> {
         let advice = "would match only keys with exactly these characters: give the beginning of the keys, as in";
-        if let Some(prefix) = self.prefix.as_ref().filter(|of| of.contains(PATTERN_SIGNS)) {
+        if let Some(prefix) = self
+            .prefix
+            .as_ref()
+            .filter(|prefix| prefix.contains(PATTERN_SIGNS))
+        {
             return Some(format!("prefix {prefix:?} {advice} /events/"));
         }
         let prefix = self.key_prefix.as_ref()?;
-        let is_pattern = prefix.replace(NAME, "").contains(PATTERN_SIGNS);
-        is_pattern.then(|| format!("keyPrefix {prefix:?} {advice} /home/{NAME}/"))
+        let is_pattern = prefix.replace(USER_PLACEHOLDER, "").contains(PATTERN_SIGNS);
+        is_pattern.then(|| format!("keyPrefix {prefix:?} {advice} /home/{USER_PLACEHOLDER}/"))
     }
 
     fn check_for_client(&self, earlier: &[Self]) -> Result<(), String> {
@@ -235,9 +256,9 @@ impl Rule {
         if name.strip_suffix('*').unwrap_or(name).contains('*') {
             return Err(format!("{name:?} may have a * only at its end"));
         }
-        if let Some(at) = earlier.iter().position(|rule| rule.matches(name)) {
+        if let Some(index) = earlier.iter().position(|rule| rule.matches(name)) {
             return Err(format!(
-                "{name:?} would never apply, because clients[{at}] matches first: move it up"
+                "{name:?} would never apply, because clients[{index}] matches first: move it up"
             ));
         }
         if self.prefix.is_some() {
@@ -245,7 +266,7 @@ impl Rule {
         }
         if self.stored_bytes.is_some() != self.key_prefix.is_some() {
             return Err(format!(
-                "storedBytes and keyPrefix belong together: give both, as in keyPrefix: \"/home/{NAME}/\""
+                "storedBytes and keyPrefix belong together: give both, as in keyPrefix: \"/home/{USER_PLACEHOLDER}/\""
             ));
         }
         self.check_numbers()
@@ -255,24 +276,27 @@ impl Rule {
         if self.prefix.is_none() {
             return Err(r#"prefix is missing: give one, or "" for all keys"#.to_owned());
         }
-        let of_clients = [
+        let client_fields = [
             ("name", self.name.is_some()),
             ("leases", self.leases.is_some()),
             ("keyPrefix", self.key_prefix.is_some()),
             ("weight", self.weight.is_some()),
         ];
-        match of_clients.iter().find(|(_, is_set)| *is_set) {
+        match client_fields.iter().find(|(_, is_set)| *is_set) {
             Some((field, _)) => Err(format!("only a rule under clients has {field}")),
             None => self.check_numbers(),
         }
     }
 
     fn check_numbers(&self) -> Result<(), String> {
-        if (self.requests_per_second).is_some_and(|rate| !RATES.contains(&rate)) {
+        if self
+            .requests_per_second
+            .is_some_and(|rate| !RATE_RANGE.contains(&rate))
+        {
             return Err(format!(
                 "requestsPerSecond must be {} to {}; leave it out for no limit",
-                RATES.start(),
-                RATES.end()
+                RATE_RANGE.start(),
+                RATE_RANGE.end()
             ));
         }
         if self.burst.is_some() && self.requests_per_second.is_none() {
@@ -298,8 +322,17 @@ impl Rule {
 
     /// The prefix whose keys are limited for a subject, and the limit in bytes.
     pub(crate) fn stored_limit(&self, subject: &Subject) -> Option<(String, u64)> {
-        let own = || Some(self.key_prefix.as_ref()?.replace(NAME, &subject.name()));
-        Some((self.prefix.clone().or_else(own)?, self.stored_bytes?.0))
+        let client_prefix = || {
+            Some(
+                self.key_prefix
+                    .as_ref()?
+                    .replace(USER_PLACEHOLDER, &subject.name()),
+            )
+        };
+        Some((
+            self.prefix.clone().or_else(client_prefix)?,
+            self.stored_bytes?.0,
+        ))
     }
 
     /// The limits that are set, by their names in the file.
@@ -316,8 +349,9 @@ impl Rule {
             ("leases", self.leases.map(|count| count as f64)),
             ("storedBytes", bytes(self.stored_bytes)),
         ];
-        let limits = limits.into_iter();
-        limits.filter_map(|(name, limit)| Some((name, limit?)))
+        limits
+            .into_iter()
+            .filter_map(|(name, limit)| Some((name, limit?)))
     }
 }
 

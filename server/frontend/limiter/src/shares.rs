@@ -8,9 +8,9 @@ use rustc_hash::FxHashMap;
 use tokio::{sync::oneshot, time::Instant};
 
 /// A client has no limit until another one calls, and again after this time without one.
-const CONTENTION: Duration = Duration::from_secs(10);
+const CONTENTION_WINDOW: Duration = Duration::from_secs(10);
 /// A queue of this length, or of a higher power of two, is cleared of cancelled calls.
-const MIN_CLEARED: usize = 1024;
+const MIN_PRUNED_QUEUE: usize = 1024;
 
 #[derive(Default)]
 pub(crate) struct Shares(Mutex<State>);
@@ -19,17 +19,19 @@ pub(crate) struct Shares(Mutex<State>);
 struct State {
     /// `None` while fair shares are off.
     seats: Option<u32>,
-    taken: u64,
+    taken_seats: u64,
     /// The clients that have seats, by account. A client that waits has at least one, so its own calls wake it.
     clients: FxHashMap<u64, Client>,
-    weights: u64,
+    total_weight: u64,
+    /// The account and the time of the latest call.
     last_call: Option<(u64, Instant)>,
     contended_until: Option<Instant>,
 }
 
 struct Client {
     weight: u64,
-    taken: u64,
+    taken_seats: u64,
+    /// The waiting calls, each with the number of seats that it needs.
     queue: VecDeque<(u64, oneshot::Sender<()>)>,
 }
 
@@ -39,39 +41,49 @@ impl Shares {
     }
 
     /// Asks for `width` seats. `None` while fair shares are off.
-    pub fn ask(self: &Arc<Self>, id: u64, weight: u32, width: u32, now: Instant) -> Option<Seat> {
+    pub fn request_seats(
+        self: &Arc<Self>,
+        id: u64,
+        weight: u32,
+        width: u32,
+        now: Instant,
+    ) -> Option<Seat> {
         let state = &mut *self.0.lock();
         let width = u64::from(width.min(state.seats?));
-        if let Some((_, at)) = state
+
+        // A call of another client makes the server contended.
+        if let Some((_, other_called_at)) = state
             .last_call
             .replace((id, now))
             .filter(|(last, _)| *last != id)
         {
-            state.contended_until = Some(at + CONTENTION);
+            state.contended_until = Some(other_called_at + CONTENTION_WINDOW);
         }
+
         let client = state.clients.entry(id).or_insert_with(|| {
-            state.weights += u64::from(weight);
+            state.total_weight += u64::from(weight);
             Client {
                 weight: weight.into(),
-                taken: 0,
+                taken_seats: 0,
                 queue: VecDeque::new(),
             }
         });
-        let is_next = client.queue.is_empty();
+        let is_queue_empty = client.queue.is_empty();
         let mut seat = Seat {
             shares: Arc::clone(self),
             id,
             width,
             grant: None,
         };
-        let is_free = state.is_within_share(id, width) || state.has_free(width, now);
+
+        let has_capacity = state.is_within_share(id, width) || state.has_free_seats(width, now);
         let client = state.clients.get_mut(&id)?;
-        if is_next && is_free {
-            client.taken += width;
-            state.taken += width;
+        if is_queue_empty && has_capacity {
+            client.taken_seats += width;
+            state.taken_seats += width;
         } else {
             let length = client.queue.len();
-            if length >= MIN_CLEARED && length.is_power_of_two() {
+            if length >= MIN_PRUNED_QUEUE && length.is_power_of_two() {
                 client.queue.retain(|(_, grant)| !grant.is_closed());
             }
             let (grant, granted) = oneshot::channel();
@@ -87,46 +99,57 @@ impl Shares {
         let Some(client) = state.clients.get_mut(&id) else {
             return;
         };
-        client.taken -= width;
-        state.taken -= width;
+        client.taken_seats -= width;
+        state.taken_seats -= width;
         while state.grant_next(id, |state, width| state.is_within_share(id, width)) {}
-        if let Some(client) = state.clients.get(&id).filter(|client| client.taken == 0) {
-            state.weights -= client.weight;
+        if let Some(client) = state
+            .clients
+            .get(&id)
+            .filter(|client| client.taken_seats == 0)
+        {
+            state.total_weight -= client.weight;
             state.clients.remove(&id);
         }
         // While a seat is free, there are fewer clients than seats.
-        while state.has_free(1, now)
+        while state.has_free_seats(1, now)
             && let Some(id) = state.furthest_behind()
-            && state.grant_next(id, |state, width| state.has_free(width, now))
+            && state.grant_next(id, |state, width| state.has_free_seats(width, now))
         {}
     }
 }
 
 impl State {
-    fn has_free(&self, width: u64, now: Instant) -> bool {
+    fn has_free_seats(&self, width: u64, now: Instant) -> bool {
         let is_contended = self.contended_until.is_some_and(|until| now < until);
         let seats = self.seats.filter(|_| is_contended);
-        seats.is_none_or(|seats| self.taken + width <= seats.into())
+        seats.is_none_or(|seats| self.taken_seats + width <= seats.into())
     }
 
     fn is_within_share(&self, id: u64, width: u64) -> bool {
         let seats = u64::from(self.seats.unwrap_or_default());
         self.clients.get(&id).is_some_and(|client| {
-            client.taken == 0 || client.taken + width <= seats * client.weight / self.weights
+            client.taken_seats == 0
+                || client.taken_seats + width <= seats * client.weight / self.total_weight
         })
     }
 
     /// The waiting client with the fewest seats for its weight.
     fn furthest_behind(&self) -> Option<u64> {
-        let waiting = self.clients.iter().filter(|(_, of)| !of.queue.is_empty());
-        let found =
-            waiting.min_by(|(_, a), (_, b)| (a.taken * b.weight).cmp(&(b.taken * a.weight)));
-        found.map(|(id, _)| *id)
+        let waiting = self
+            .clients
+            .iter()
+            .filter(|(_, client)| !client.queue.is_empty());
+        waiting
+            .min_by(|(_, a), (_, b)| (a.taken_seats * b.weight).cmp(&(b.taken_seats * a.weight)))
+            .map(|(id, _)| *id)
     }
 
     /// Takes the first call out of a client's queue, if its width `fits`.
     fn grant_next(&mut self, id: u64, fits: impl Fn(&Self, u64) -> bool) -> bool {
-        let first = self.clients.get(&id).and_then(|of| of.queue.front());
+        let first = self
+            .clients
+            .get(&id)
+            .and_then(|client| client.queue.front());
         if !first.is_some_and(|(width, _)| fits(self, *width)) {
             return false;
         }
@@ -134,8 +157,8 @@ impl State {
             && let Some((width, grant)) = client.queue.pop_front()
             && grant.send(()).is_ok()
         {
-            client.taken += width;
-            self.taken += width;
+            client.taken_seats += width;
+            self.taken_seats += width;
         }
         true
     }

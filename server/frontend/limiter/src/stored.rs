@@ -9,7 +9,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::{Reason, account::KeyLimit};
+use crate::{Reason, account::StorageLimit};
 
 /// Changes that are counted under one lock, which the admission of writes needs too.
 const CHANGES_PER_LOCK: usize = 4096;
@@ -18,31 +18,31 @@ const CHANGES_PER_LOCK: usize = 4096;
 pub type Growth<'a> = &'a (dyn Fn(&[u8]) -> u64 + Sync);
 
 /// A prefix that is counted while a clone of this exists.
-pub(crate) type Meter = Arc<[u8]>;
+pub(crate) type CountedPrefix = Arc<[u8]>;
 
 /// The counts.
 #[derive(Default)]
 pub struct Stored {
     state: Mutex<State>,
     /// A prefix must be read.
-    wanted: Notify,
+    needs_count: Notify,
     /// A prefix was read.
     counted: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    tallies: HashMap<Meter, Tally>,
+    tallies: HashMap<CountedPrefix, Tally>,
     /// The lengths of the prefixes, to find those of a key.
-    lengths: BTreeSet<usize>,
+    prefix_lengths: BTreeSet<usize>,
 }
 
 #[derive(Default)]
 struct Tally {
     /// The revision at which the prefix is read; `None` until that begins.
-    since: Option<i64>,
+    counted_at: Option<i64>,
     is_counted: bool,
-    /// The changes after `since`, and the bytes at `since` once they are counted.
+    /// The changes after `counted_at`, and the bytes at `counted_at` once they are counted.
     bytes: i64,
     /// What the calls that are running can add.
     reserved: u64,
@@ -50,7 +50,7 @@ struct Tally {
 
 /// A prefix to read. Pass the result to [`Stored::finish_count`].
 pub struct Count {
-    prefix: Meter,
+    prefix: CountedPrefix,
     revision: i64,
 }
 
@@ -62,23 +62,23 @@ impl Count {
 }
 
 impl Stored {
-    pub(crate) fn meter(&self, prefix: &str) -> Meter {
+    pub(crate) fn track_prefix(&self, prefix: &str) -> CountedPrefix {
         let mut state = self.state.lock();
-        if let Some((meter, _)) = state.tallies.get_key_value(prefix.as_bytes()) {
-            return Arc::clone(meter);
+        if let Some((counted, _)) = state.tallies.get_key_value(prefix.as_bytes()) {
+            return Arc::clone(counted);
         }
-        let meter = Meter::from(prefix.as_bytes());
-        state.lengths.insert(meter.len());
-        state.tallies.insert(Arc::clone(&meter), Tally::default());
-        self.wanted.notify_one();
-        meter
+        let counted = CountedPrefix::from(prefix.as_bytes());
+        state.prefix_lengths.insert(counted.len());
+        state.tallies.insert(Arc::clone(&counted), Tally::default());
+        self.needs_count.notify_one();
+        counted
     }
 
     pub(crate) fn drop_unused(&self) {
         let state = &mut *self.state.lock();
-        let is_used = |meter: &Meter, _: &mut Tally| Arc::strong_count(meter) > 1;
+        let is_used = |prefix: &CountedPrefix, _: &mut Tally| Arc::strong_count(prefix) > 1;
         state.tallies.retain(is_used);
-        state.lengths = state.tallies.keys().map(|meter| meter.len()).collect();
+        state.prefix_lengths = state.tallies.keys().map(|prefix| prefix.len()).collect();
     }
 
     /// Waits for a prefix that must be read, and returns it with the state to read it in.
@@ -90,14 +90,15 @@ impl Stored {
             {
                 let mut state = self.state.lock();
                 let mut tallies = state.tallies.iter_mut();
-                if let Some((meter, tally)) = tallies.find(|(_, tally)| tally.since.is_none()) {
+                if let Some((prefix, tally)) = tallies.find(|(_, tally)| tally.counted_at.is_none())
+                {
                     let (loaded, revision) = load();
-                    tally.since = Some(revision);
-                    let prefix = Arc::clone(meter);
+                    tally.counted_at = Some(revision);
+                    let prefix = Arc::clone(prefix);
                     return (Count { prefix, revision }, loaded);
                 }
             }
-            self.wanted.notified().await;
+            self.needs_count.notified().await;
         }
     }
 
@@ -106,7 +107,7 @@ impl Stored {
         let mut state = self.state.lock();
         // After a reset it is read again.
         if let Some(tally) = state.tallies.get_mut(&count.prefix)
-            && tally.since == Some(count.revision)
+            && tally.counted_at == Some(count.revision)
         {
             tally.bytes += bytes as i64;
             tally.is_counted = true;
@@ -118,15 +119,20 @@ impl Stored {
     pub fn record<'a>(&self, changes: impl Iterator<Item = (i64, &'a [u8], i64)>) {
         let mut changes = changes.peekable();
         while changes.peek().is_some() {
-            let State { tallies, lengths } = &mut *self.state.lock();
+            let State {
+                tallies,
+                prefix_lengths,
+            } = &mut *self.state.lock();
             // A prefix that gets a limit from now on is read at a revision that has these changes.
-            if lengths.is_empty() {
+            if prefix_lengths.is_empty() {
                 return;
             }
             for (revision, key, growth) in changes.by_ref().take(CHANGES_PER_LOCK) {
-                for length in lengths.range(..=key.len()) {
+                for length in prefix_lengths.range(..=key.len()) {
                     if let Some(tally) = tallies.get_mut(&key[..*length])
-                        && tally.since.is_some_and(|since| since < revision)
+                        && tally
+                            .counted_at
+                            .is_some_and(|counted_at| counted_at < revision)
                     {
                         tally.bytes += growth;
                     }
@@ -143,20 +149,20 @@ impl Stored {
                 ..Tally::default()
             };
         }
-        self.wanted.notify_one();
+        self.needs_count.notify_one();
     }
 
     /// The bytes under a prefix; `None` until it has been read.
-    pub(crate) fn bytes(&self, meter: &Meter) -> Option<u64> {
+    pub(crate) fn bytes(&self, prefix: &CountedPrefix) -> Option<u64> {
         let state = self.state.lock();
-        let tally = state.tallies.get(meter).filter(|tally| tally.is_counted)?;
+        let tally = state.tallies.get(prefix).filter(|tally| tally.is_counted)?;
         u64::try_from(tally.bytes).ok()
     }
 
-    pub(crate) async fn wait_counted(&self, meter: &Meter) {
+    pub(crate) async fn wait_counted(&self, prefix: &CountedPrefix) {
         loop {
             let counted = self.counted.notified();
-            if self.bytes(meter).is_some() {
+            if self.bytes(prefix).is_some() {
                 return;
             }
             counted.await;
@@ -166,23 +172,23 @@ impl Stored {
     /// Reserves bytes until a write is applied, so that concurrent writes cannot pass the limit together.
     pub(crate) fn reserve(
         self: &Arc<Self>,
-        keys: &KeyLimit,
+        limit: &StorageLimit,
         bytes: u64,
     ) -> Result<Reserved, Reason> {
         let mut state = self.state.lock();
-        let tally = state.tallies.entry(Arc::clone(&keys.meter)).or_default();
+        let tally = state.tallies.entry(Arc::clone(&limit.prefix)).or_default();
         let used = u64::try_from(tally.bytes).unwrap_or_default() + tally.reserved;
-        if used + bytes > keys.bytes {
+        if used + bytes > limit.bytes {
             return Err(Reason::Stored {
-                prefix: String::from_utf8_lossy(&keys.meter).into_owned(),
+                prefix: String::from_utf8_lossy(&limit.prefix).into_owned(),
                 used,
-                limit: keys.bytes,
+                limit: limit.bytes,
             });
         }
         tally.reserved += bytes;
         Ok(Reserved {
             stored: Arc::clone(self),
-            meter: Arc::clone(&keys.meter),
+            prefix: Arc::clone(&limit.prefix),
             bytes,
         })
     }
@@ -191,13 +197,13 @@ impl Stored {
 /// Bytes that a running call can add.
 pub(crate) struct Reserved {
     stored: Arc<Stored>,
-    meter: Meter,
+    prefix: CountedPrefix,
     bytes: u64,
 }
 
 impl Drop for Reserved {
     fn drop(&mut self) {
-        if let Some(tally) = self.stored.state.lock().tallies.get_mut(&self.meter) {
+        if let Some(tally) = self.stored.state.lock().tallies.get_mut(&self.prefix) {
             tally.reserved -= self.bytes;
         }
     }

@@ -22,17 +22,17 @@ fn user(name: &str) -> Subject {
 
 /// A short call that adds `bytes` to a key.
 async fn write(limiter: &Limiter, name: &str, key: &str, bytes: usize) -> Result<Permit, Refusal> {
-    let has = |prefix: &[u8]| key.as_bytes().starts_with(prefix);
+    let has_prefix = |prefix: &[u8]| key.as_bytes().starts_with(prefix);
     let demand = Demand {
         client: limiter.client(user(name)),
-        prefixes: limiter.prefixes(has),
+        prefixes: limiter.prefixes(has_prefix),
         bytes,
         operations: 1,
         scanned_keys: 0,
         is_short: true,
         is_write: false,
         deadline: None,
-        growth: &|prefix| if has(prefix) { bytes as u64 } else { 0 },
+        growth: &|prefix| if has_prefix(prefix) { bytes as u64 } else { 0 },
     };
     limiter.admit(demand).await
 }
@@ -42,16 +42,19 @@ async fn call(limiter: &Limiter, name: &str) -> Result<Permit, Refusal> {
 }
 
 fn usage(limiter: &Limiter, name: &str) -> Usage {
-    let mut all = limiter.usage().into_iter();
-    all.find(|of| of.subject.name() == name).unwrap()
+    limiter
+        .usage()
+        .into_iter()
+        .find(|usage| usage.subject.name() == name)
+        .unwrap()
 }
 
-fn reason(result: Result<impl Sized, Refusal>) -> Reason {
+fn refusal_reason(result: Result<impl Sized, Refusal>) -> Reason {
     result.err().unwrap().reason
 }
 
 #[test]
-fn files_are_read_as_people_write_them() {
+fn rules_parse_from_yaml_and_json_variants() {
     let yaml = "clients:\n  - name: a\n    bytesPerSecond: 2Mi\nfairShare:\n";
     let expected = Rules::parse(yaml.as_bytes()).unwrap();
     assert_ne!(
@@ -79,8 +82,8 @@ fn files_are_read_as_people_write_them() {
 }
 
 #[test]
-fn a_bad_file_is_refused_with_its_place() {
-    for (text, part) in [
+fn invalid_file_is_refused_with_location() {
+    for (text, expected_text) in [
         (
             "clients: [{name: a, requestPerSecond: 1}]",
             "requestsPerSecond",
@@ -118,16 +121,17 @@ fn a_bad_file_is_refused_with_its_place() {
         ("maxWaitSeconds: 61", "0 to 60"),
     ] {
         let error = Rules::parse(text.as_bytes()).unwrap_err().to_string();
-        assert!(error.contains(part), "{text}: {error}");
+        assert!(error.contains(expected_text), "{text}: {error}");
     }
+
     let utf16 = Rules::parse(b"\xff\xfec\0").unwrap_err();
     assert!(utf16.to_string().contains("UTF-8"));
 }
 
 #[test]
-fn a_rule_that_would_never_match_is_found() {
+fn unmatchable_rule_is_reported() {
     let find = |text: &str| Rules::parse(text.as_bytes()).unwrap().find_unmatchable();
-    for (text, part) in [
+    for (text, expected_text) in [
         ("prefixes: [{prefix: '/events/*'}]", "prefixes[0]: prefix"),
         ("prefixes: [{prefix: '/home/{user}/'}]", "as in /events/"),
         (
@@ -148,16 +152,16 @@ fn a_rule_that_would_never_match_is_found() {
             "move it up",
         ),
     ] {
-        assert!(find(text).unwrap().contains(part), "{text}");
+        assert!(find(text).unwrap().contains(expected_text), "{text}");
         assert_eq!(find(&text.replace("}]", ", literal: true}]")), None);
     }
-    let usual = "clients: [{name: 10.1.2.3}, {name: 10.0.0.0/8}, {name: '11.*'}, {name: 'corp:a-b@c'}, \
+    let valid = "clients: [{name: 10.1.2.3}, {name: 10.0.0.0/8}, {name: '11.*'}, {name: 'corp:a-b@c'}, \
                  {name: '*', storedBytes: 1, keyPrefix: '/home/{user}/'}]\nprefixes: [{prefix: ''}]";
-    assert_eq!(find(usual), None);
+    assert_eq!(find(valid), None);
 }
 
 #[test]
-fn an_address_matches_its_network_and_each_of_its_spellings() {
+fn address_matches_network_in_any_notation() {
     let limiter = limiter(
         "clients: [{name: 10.0.0.0/8, leases: 0}, {name: '[2001:DB8:0::1]', leases: 0}, \
          {name: '::ffff:11.0.0.1', leases: 0}, {name: 'fd00::/8', leases: 0}]",
@@ -176,7 +180,7 @@ fn an_address_matches_its_network_and_each_of_its_spellings() {
 }
 
 #[test]
-fn the_first_matching_rule_applies_and_root_needs_its_own() {
+fn first_matching_rule_applies_except_to_root() {
     let rules =
         "clients: [{name: ci-1, watches: 1}, {name: ci-*, watches: 2}, {name: '*', watches: 3}]";
     let limiter = limiter(rules);
@@ -193,13 +197,13 @@ fn the_first_matching_rule_applies_and_root_needs_its_own() {
     let named = "clients: [{name: '*'}, {name: root, watches: 0}]";
     limiter.set_rules(Rules::parse(named.as_bytes()).unwrap());
     assert_eq!(
-        reason(limiter.client(user("root")).hold_watch()),
+        refusal_reason(limiter.client(user("root")).hold_watch()),
         Reason::Watches(0)
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_above_a_rate_wait_and_are_then_refused_with_the_time_to_wait() {
+async fn calls_above_rate_wait_then_get_retry_after() {
     let limiter =
         limiter("clients: [{name: '*', requestsPerSecond: 2, burst: 3}]\nmaxWaitSeconds: 2");
     let began = Instant::now();
@@ -210,11 +214,14 @@ async fn calls_above_a_rate_wait_and_are_then_refused_with_the_time_to_wait() {
             outcome.map_err(|refusal| refusal.retry_after),
         )
     };
+
+    // Each outcome: when the call ended in milliseconds, and the time to wait if it was refused.
     let outcomes = join_all((0..8).map(|_| timed())).await;
-    let passed = [0, 0, 0, 500, 1000, 1500, 2000].map(|at| (at, Ok(())));
+    let passed = [0, 0, 0, 500, 1000, 1500, 2000].map(|millis| (millis, Ok(())));
     assert_eq!(outcomes[..7], passed);
     // It is held back for a second, and can pass at 2.5 s.
     assert_eq!(outcomes[7], (1000, Err(Some(Duration::from_millis(1500)))));
+
     let used = usage(&limiter, "a");
     assert_eq!(
         (used.requests, used.delayed, used.refused, used.running),
@@ -224,7 +231,7 @@ async fn calls_above_a_rate_wait_and_are_then_refused_with_the_time_to_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_that_are_canceled_while_they_wait_use_none_of_a_rate() {
+async fn canceled_waiting_calls_return_their_tokens() {
     for rate in ["requestsPerSecond: 1", "bytesPerSecond: 100"] {
         let limiter = limiter(&format!("clients: [{{name: a, {rate}}}]"));
         let began = Instant::now();
@@ -238,7 +245,7 @@ async fn calls_that_are_canceled_while_they_wait_use_none_of_a_rate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_arrives_before_the_deadline() {
+async fn refusal_arrives_before_deadline() {
     let limiter = limiter("clients: [{name: a, requestsPerSecond: 1}]");
     call(&limiter, "a").await.unwrap();
     let deadline = Instant::now() + Duration::from_millis(500);
@@ -253,7 +260,10 @@ async fn a_refusal_arrives_before_the_deadline() {
         deadline: Some(deadline),
         growth: &|_| 0,
     };
-    assert_eq!(reason(limiter.admit(demand).await), Reason::Requests);
+    assert_eq!(
+        refusal_reason(limiter.admit(demand).await),
+        Reason::Requests
+    );
     assert!(Instant::now() < deadline);
 }
 
@@ -264,14 +274,14 @@ async fn later_calls_pay_for_a_large_response() {
     call(&limiter, "a").await.unwrap().finish(3000);
     call(&limiter, "a").await.unwrap().finish(9000);
     assert_eq!(began.elapsed(), Duration::from_secs(2));
-    assert_eq!(reason(call(&limiter, "a").await), Reason::Bytes);
+    assert_eq!(refusal_reason(call(&limiter, "a").await), Reason::Bytes);
     limiter.client(user("a")).wait_to_send().await;
     assert_eq!(began.elapsed().as_secs(), 11);
     assert_eq!(usage(&limiter, "a").bytes, 12_000);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_prefix_limits_all_its_clients_together() {
+async fn prefix_limit_spans_all_clients() {
     let limiter = limiter("prefixes: [{prefix: a/, concurrentRequests: 1}]");
     let first = write(&limiter, "x", "a/1", 0).await.unwrap();
     write(&limiter, "y", "b/1", 0).await.unwrap();
@@ -287,7 +297,7 @@ async fn a_prefix_limits_all_its_clients_together() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_waiting_calls_of_a_client_are_bounded() {
+async fn waiting_calls_per_client_are_bounded() {
     let limiter = limiter("clients: [{name: a, concurrentRequests: 1}]");
     let _running = call(&limiter, "a").await.unwrap();
     let large = || Box::pin(write(&limiter, "a", "k", 6 << 20));
@@ -295,7 +305,10 @@ async fn the_waiting_calls_of_a_client_are_bounded() {
     for call in &mut waiting {
         assert!(poll!(call).is_pending());
     }
-    assert_eq!(reason(large().now_or_never().unwrap()), Reason::Waiting);
+    assert_eq!(
+        refusal_reason(large().now_or_never().unwrap()),
+        Reason::Waiting
+    );
     drop(waiting);
     assert!(large().now_or_never().is_none());
 }
@@ -316,7 +329,7 @@ async fn flood(limiter: &Limiter, name: &str, callers: usize) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn seats_are_shared_by_weight_and_a_quiet_client_never_waits() {
+async fn seats_follow_weights_without_delaying_quiet_client() {
     let limiter = limiter("clients: [{name: large, weight: 3}]\nfairShare: {seats: 20}");
     assert_eq!(flood(&limiter, "small", 100).await, 10_000, "alone");
     let (quiet, small, large) = tokio::join!(
@@ -334,8 +347,8 @@ async fn cancelled_calls_return_their_seats() {
     let limiter = limiter("fairShare: {seats: 2}");
     call(&limiter, "other").await.unwrap();
     for _ in 0..3 {
-        let now = || call(&limiter, "a").now_or_never().unwrap().unwrap();
-        let running = [now(), now()];
+        let admit_now = || call(&limiter, "a").now_or_never().unwrap().unwrap();
+        let running = [admit_now(), admit_now()];
         let [mut granted, mut queued] = [(); 2].map(|()| Box::pin(call(&limiter, "a")));
         assert!(poll!(&mut queued).is_pending() && poll!(&mut granted).is_pending());
         drop(queued);
@@ -352,11 +365,11 @@ async fn large_responses_take_more_seats() {
         call(&limiter, "lists").await.unwrap().finish(1 << 20);
     }
     let _running = call(&limiter, "lists").await.unwrap();
-    assert_eq!(reason(call(&limiter, "lists").await), Reason::Share);
+    assert_eq!(refusal_reason(call(&limiter, "lists").await), Reason::Share);
 }
 
 #[tokio::test(start_paused = true)]
-async fn fast_writes_take_more_seats_than_those_that_wait_for_a_slow_disk() {
+async fn fast_writes_take_more_seats_than_slow_ones() {
     let limiter = limiter("fairShare: {}");
     let put = || {
         limiter.admit(Demand {
@@ -371,7 +384,8 @@ async fn fast_writes_take_more_seats_than_those_that_wait_for_a_slow_disk() {
             growth: &|_| 0,
         })
     };
-    for (micros, at_once) in [(300, 4), (5000, 32), (1100, 8), (100_000, 32), (20, 4)] {
+    // How long each write takes, and how many then run concurrently.
+    for (micros, concurrent) in [(300, 4), (5000, 32), (1100, 8), (100_000, 32), (20, 4)] {
         for _ in 0..50 {
             let permit = put().await.unwrap();
             advance(Duration::from_micros(micros)).await;
@@ -379,7 +393,7 @@ async fn fast_writes_take_more_seats_than_those_that_wait_for_a_slow_disk() {
         }
         call(&limiter, "other").await.unwrap();
         let running: Vec<_> = std::iter::from_fn(|| put().now_or_never()).collect();
-        assert_eq!(running.len(), at_once, "{micros} us");
+        assert_eq!(running.len(), concurrent, "{micros} us");
     }
 }
 
@@ -402,13 +416,13 @@ async fn long_scans_and_transactions_run_one_at_a_time() {
             })
         };
         let _running = long().await.unwrap();
-        assert_eq!(reason(long().await), Reason::Share);
+        assert_eq!(refusal_reason(long().await), Reason::Share);
         assert!(call(&limiter, "other").now_or_never().unwrap().is_ok());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn stored_bytes_follow_the_changes_after_the_count() {
+async fn stored_bytes_track_changes_after_count() {
     let limiter = limiter("clients: [{name: '*', storedBytes: 100, keyPrefix: 'home/{user}/'}]");
     let stored = limiter.stored();
     let mut early = Box::pin(write(&limiter, "a", "home/a/1", 50));
@@ -426,7 +440,7 @@ async fn stored_bytes_follow_the_changes_after_the_count() {
     );
     stored.finish_count(&count, 40);
     assert!(matches!(
-        reason(early.await),
+        refusal_reason(early.await),
         Reason::Stored {
             used: 60,
             limit: 100,
@@ -451,7 +465,7 @@ async fn stored_bytes_follow_the_changes_after_the_count() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_rules_keep_what_is_used() {
+async fn reloading_rules_keeps_usage() {
     let text = "clients: [{name: a, leases: 5000, requestsPerSecond: 0.1}]";
     let limiter = limiter(text);
     let account = limiter.client(user("a"));
@@ -460,8 +474,8 @@ async fn new_rules_keep_what_is_used() {
     }
     call(&limiter, "a").await.unwrap();
     limiter.set_rules(Rules::parse(text.as_bytes()).unwrap());
-    assert_eq!(reason(call(&limiter, "a").await), Reason::Requests);
-    assert_eq!(reason(account.hold_lease()), Reason::Leases(5000));
+    assert_eq!(refusal_reason(call(&limiter, "a").await), Reason::Requests);
+    assert_eq!(refusal_reason(account.hold_lease()), Reason::Leases(5000));
     for _ in 0..2 {
         limiter.leases().sweep(|id| id % 2 == 0);
     }

@@ -21,7 +21,7 @@ use crate::{
     limits::{FETCH_TIMEOUT, MAX_DOCUMENT_BYTES},
     location::Location,
     refusal::quote,
-    settings::{Place, Source},
+    settings::{KeySource, Source},
 };
 
 /// The fields of a discovery document that are used.
@@ -38,19 +38,18 @@ pub(crate) async fn fetch(source: &Source) -> Result<KeySet, String> {
 }
 
 async fn fetch_document(source: &Source) -> Result<Bytes, String> {
-    match &source.place {
-        Place::File(path) => read("jwksFile", path).await.map(Bytes::from),
-        Place::KeySet(url) => get(source, url, url).await,
-        Place::Discovery(url) => {
+    match &source.key_source {
+        KeySource::File(path) => read("jwksFile", path).await.map(Bytes::from),
+        KeySource::KeySet(url) => get(source, url, url).await,
+        KeySource::Discovery(url) => {
             // Servers answer an unknown path in many ways: with 404, 403, a redirect or a login page.
-            let keys = match (discover(source, url).await, &source.fallback) {
-                (Err(first), Some(fallback)) => {
-                    let found = discover(source, fallback).await;
-                    found.map_err(|second| format!("{first}; {second}"))?
-                }
-                (found, _) => found?,
+            let keys_url = match (discover(source, url).await, &source.fallback) {
+                (Err(first), Some(fallback)) => discover(source, fallback)
+                    .await
+                    .map_err(|second| format!("{first}; {second}"))?,
+                (discovered, _) => discovered?,
             };
-            get(source, &keys, url).await
+            get(source, &keys_url, url).await
         }
     }
 }
@@ -65,24 +64,24 @@ pub(crate) fn key_set_url(
     url: &Location,
     document: &[u8],
 ) -> Result<Location, String> {
-    let found: Discovery = serde_json::from_slice(document).map_err(|error| {
+    let discovered: Discovery = serde_json::from_slice(document).map_err(|error| {
         let error = quote(&error.to_string());
         format!("{url} is not a discovery document: {error}")
     })?;
-    if found.issuer != issuer {
+    if discovered.issuer != issuer {
         return Err(format!(
             "{url} is of the issuer {}, and url is {issuer:?}: they must be equal",
-            quote(&found.issuer)
+            quote(&discovered.issuer)
         ));
     }
-    let keys = Location::parse(&found.jwks_uri)
+    let keys_url = Location::parse(&discovered.jwks_uri)
         .map_err(|problem| format!("the jwks_uri of {url}: {problem}"))?;
-    if keys.is_loopback() && !url.is_loopback() || url.is_https() && !keys.is_https() {
+    if keys_url.is_loopback() && !url.is_loopback() || url.is_https() && !keys_url.is_https() {
         return Err(format!(
-            "{url} names {keys} for its keys, which is on this machine; if that is intended, set jwksURL"
+            "{url} names {keys_url} for its keys, which is on this machine; if that is intended, set jwksURL"
         ));
     }
-    Ok(keys)
+    Ok(keys_url)
 }
 
 /// Gets a document on a new connection. The bearer token goes only to the origin of the `configured` URL, and
@@ -93,28 +92,32 @@ async fn get(source: &Source, url: &Location, configured: &Location) -> Result<B
         .header(USER_AGENT, concat!("cairn/", env!("CARGO_PKG_VERSION")));
     let is_configured = url.has_origin_of(configured);
     if let Some(path) = source.token_file.as_ref().filter(|_| is_configured) {
-        request = request.header(AUTHORIZATION, bearer(path).await?);
+        request = request.header(AUTHORIZATION, read_bearer_token(path).await?);
     }
-    let failed = |error: &(dyn Error + 'static)| {
+
+    let describe_error = |error: &(dyn Error + 'static)| {
         let cause = successors(Some(error), |error| (*error).source()).last();
         format!("GET {url}: {}", cause.unwrap_or(error))
     };
-    let request = request.body(Empty::<Bytes>::new());
-    let request = request.map_err(|error| failed(&error))?;
+    let request = request
+        .body(Empty::<Bytes>::new())
+        .map_err(|error| describe_error(&error))?;
+
     let client = Client::builder(TokioExecutor::new());
     let connector = Connector::new(Dial {
         timeout: FETCH_TIMEOUT,
         local: None,
         write_timeout: None,
-    });
-    let connector = connector.with_proxies(Proxies::from_environment());
+    })
+    .with_proxies(Proxies::from_environment());
     let sent = if url.is_https() {
-        let connector = HttpsConnector::from((connector, trust(source).await?));
+        let connector = HttpsConnector::from((connector, load_tls_config(source).await?));
         client.build(connector).request(request)
     } else {
         client.build(connector).request(request)
     };
-    let response = sent.await.map_err(|error| failed(&error))?;
+    let response = sent.await.map_err(|error| describe_error(&error))?;
+
     let status = response.status();
     if status != StatusCode::OK {
         let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
@@ -129,39 +132,43 @@ async fn get(source: &Source, url: &Location, configured: &Location) -> Result<B
         };
         return Err(format!("GET {url}: status {status}{advice}"));
     }
+
     let body = Limited::new(response.into_body(), MAX_DOCUMENT_BYTES);
     match body.collect().await {
         Ok(body) => Ok(body.to_bytes()),
         Err(error) if error.is::<http_body_util::LengthLimitError>() => Err(format!(
             "GET {url}: the answer has more than {MAX_DOCUMENT_BYTES} bytes"
         )),
-        Err(error) => Err(failed(&*error)),
+        Err(error) => Err(describe_error(&*error)),
     }
 }
 
 /// Reads the CA bundle, so that a changed one is in use at the next fetch.
-async fn trust(source: &Source) -> Result<Arc<ClientConfig>, String> {
+async fn load_tls_config(source: &Source) -> Result<Arc<ClientConfig>, String> {
     let options = tls::Options {
         trusted_ca: source.ca_file.clone(),
         ..tls::Options::default()
     };
     blocking(move || {
-        let config = Tls::load("oidc", options).and_then(|tls| tls.client_config());
-        config.map_err(|error| format!("caFile: {error}"))
+        Tls::load("oidc", options)
+            .and_then(|tls| tls.client_config())
+            .map_err(|error| format!("caFile: {error}"))
     })
     .await
 }
 
-async fn bearer(path: &Path) -> Result<HeaderValue, String> {
+async fn read_bearer_token(path: &Path) -> Result<HeaderValue, String> {
     let bytes = read("tokenFile", path).await?;
     let token = bytes.trim_ascii();
-    let value = HeaderValue::from_bytes(&[b"Bearer ", token].concat()).ok();
-    let mut value = value.filter(|_| !token.is_empty()).ok_or_else(|| {
-        format!(
-            "tokenFile {} must contain one token on one line",
-            path.display()
-        )
-    })?;
+    let mut value = HeaderValue::from_bytes(&[b"Bearer ", token].concat())
+        .ok()
+        .filter(|_| !token.is_empty())
+        .ok_or_else(|| {
+            format!(
+                "tokenFile {} must contain one token on one line",
+                path.display()
+            )
+        })?;
     value.set_sensitive(true);
     Ok(value)
 }

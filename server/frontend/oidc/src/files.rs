@@ -15,7 +15,7 @@ use tracing::warn;
 use crate::{
     key_set::KeySet,
     limits::MAX_DOCUMENT_BYTES,
-    settings::{Place, Source},
+    settings::{KeySource, Source},
 };
 
 /// The extension of a file with saved keys, after the issuer's name.
@@ -32,8 +32,9 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| error.to_string())?
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| error.to_string())?
 }
 
 #[derive(Serialize, Deserialize)]
@@ -52,9 +53,9 @@ pub(crate) struct SavedKeys {
 }
 
 fn fetched_from(source: &Source) -> Option<String> {
-    match &source.place {
-        Place::Discovery(url) | Place::KeySet(url) => Some(url.to_string()),
-        Place::File(_) => None,
+    match &source.key_source {
+        KeySource::Discovery(url) | KeySource::KeySet(url) => Some(url.to_string()),
+        KeySource::File(_) => None,
     }
 }
 
@@ -70,20 +71,23 @@ impl SavedKeys {
 
     /// The saved keys, if they are of the same issuer and from the same URL.
     pub fn load(&self, source: &Source) -> Option<KeySet> {
-        let (from, path) = (fetched_from(source)?, self.path(source));
+        let url = fetched_from(source)?;
+        let path = self.path(source);
         let bytes = match reload::read(&path, MAX_SAVED_BYTES) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
             read => read.map_err(|error| error.to_string()),
         };
-        let loaded = bytes.and_then(|bytes| {
-            let saved: Saved = serde_json::from_slice(&bytes).map_err(|error| error.to_string())?;
-            let is_same = saved.issuer == source.url && saved.fetched_from == from;
-            is_same.then(|| KeySet::of(saved.key_set)).transpose()
-        });
-        loaded.unwrap_or_else(|error| {
-            warn!(path = %path.display(), error, "ignoring the saved keys of an OIDC issuer");
-            None
-        })
+        bytes
+            .and_then(|bytes| {
+                let saved: Saved =
+                    serde_json::from_slice(&bytes).map_err(|error| error.to_string())?;
+                let is_same = saved.issuer == source.url && saved.fetched_from == url;
+                is_same.then(|| KeySet::of(saved.key_set)).transpose()
+            })
+            .unwrap_or_else(|error| {
+                warn!(path = %path.display(), error, "ignoring the saved keys of an OIDC issuer");
+                None
+            })
     }
 
     /// Replaces the saved keys atomically and durably, so that a power cut does not revive a rotated key.
@@ -105,11 +109,11 @@ impl SavedKeys {
             .recursive(true)
             .mode(0o700)
             .create(&self.folder)?;
-        let draft = path.with_extension("tmp");
-        let mut file = File::create(&draft)?;
+        let temporary = path.with_extension("tmp");
+        let mut file = File::create(&temporary)?;
         file.write_all(&bytes)?;
         file.sync_all()?;
-        fs::rename(draft, path)?;
+        fs::rename(temporary, path)?;
         File::open(&self.folder)?.sync_all()
     }
 
@@ -119,7 +123,9 @@ impl SavedKeys {
         let _writing = self.writing.lock();
         for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
             let path = entry.path();
-            if path.extension().is_some_and(|found| found == EXTENSION)
+            if path
+                .extension()
+                .is_some_and(|extension| extension == EXTENSION)
                 && !kept.contains(&path)
                 && let Err(error) = fs::remove_file(&path)
             {

@@ -16,7 +16,7 @@ use crate::{
     files::{SavedKeys, blocking},
     key_set::KeySet,
     limits::{FETCH_WAIT, MIN_DEMAND_INTERVAL, RETRY_DELAYS},
-    settings::{Place, Source},
+    settings::{KeySource, Source},
     token::now,
 };
 
@@ -48,9 +48,9 @@ struct Progress {
     /// Whether a fetch is running or about to begin.
     is_fetching: bool,
     /// When a token last caused a fetch.
-    demanded: Option<Instant>,
+    last_demanded_at: Option<Instant>,
     /// The number of finished fetches.
-    finished: u64,
+    finished_fetches: u64,
     failures: u64,
     fetched_at: f64,
     error: Option<String>,
@@ -75,21 +75,26 @@ impl Keys {
 
     /// Waits for the running fetch, or for a new one if the rate limit allows it. For a token that no key fits.
     pub async fn refresh(&self) {
-        let mut awaited = None;
+        let mut finished_before = None;
         self.progress.send_if_modified(|progress| {
             let is_due = |last: Instant| last.elapsed() >= MIN_DEMAND_INTERVAL;
-            let begins = !progress.is_fetching && progress.demanded.is_none_or(is_due);
-            if begins {
+            let should_fetch =
+                !progress.is_fetching && progress.last_demanded_at.is_none_or(is_due);
+            if should_fetch {
                 progress.is_fetching = true;
-                progress.demanded = Some(Instant::now());
+                progress.last_demanded_at = Some(Instant::now());
             }
-            awaited = progress.is_fetching.then_some(progress.finished);
-            begins
+            finished_before = progress.is_fetching.then_some(progress.finished_fetches);
+            should_fetch
         });
-        if let Some(before) = awaited {
+        if let Some(before) = finished_before {
             let mut progress = self.progress.subscribe();
             // After the timeout, the token is checked with the keys that there are.
-            let _ = timeout(FETCH_WAIT, progress.wait_for(|now| now.finished > before)).await;
+            let _ = timeout(
+                FETCH_WAIT,
+                progress.wait_for(|progress| progress.finished_fetches > before),
+            )
+            .await;
         }
     }
 
@@ -115,15 +120,16 @@ impl Keys {
                 }
             };
             // Both a demand and the timeout begin the next fetch.
-            let _ = timeout(delay, progress.wait_for(|now| now.is_fetching)).await;
-            self.progress.send_modify(|now| now.is_fetching = true);
+            let _ = timeout(delay, progress.wait_for(|progress| progress.is_fetching)).await;
+            self.progress
+                .send_modify(|progress| progress.is_fetching = true);
         }
     }
 
     fn interval(&self) -> Duration {
-        match self.source.place {
-            Place::File(_) => reload::POLL,
-            Place::Discovery(_) | Place::KeySet(_) => self.source.refresh,
+        match self.source.key_source {
+            KeySource::File(_) => reload::POLL,
+            KeySource::Discovery(_) | KeySource::KeySet(_) => self.source.refresh,
         }
     }
 
@@ -132,7 +138,9 @@ impl Keys {
         if set.document() == self.set.load().document() {
             return;
         }
-        let (issuer, keys, skipped) = (&self.source.name, set.len(), set.skipped);
+        let issuer = &self.source.name;
+        let keys = set.len();
+        let skipped = set.skipped;
         self.set.store(Arc::new(set));
         cache.clear();
         if keys == 0 {
@@ -151,8 +159,9 @@ impl Keys {
         let Some(saved) = saved else { return };
         let keys = Arc::clone(self);
         let save = move || {
-            let written = saved.save(&keys.source, &keys.current());
-            written.map_err(|error| error.to_string())
+            saved
+                .save(&keys.source, &keys.current())
+                .map_err(|error| error.to_string())
         };
         if let Err(error) = blocking(save).await {
             warn!(
@@ -166,20 +175,20 @@ impl Keys {
     /// Wakes the waiting tokens. An error is logged when it differs from the last one.
     fn finish(&self, error: Option<String>) {
         let issuer = &self.source.name;
-        let is_news = self.progress.borrow().error != error;
+        let has_changed = self.progress.borrow().error != error;
         match &error {
-            Some(error) if is_news => warn!(
+            Some(error) if has_changed => warn!(
                 issuer,
                 error,
                 "known-keys" = self.set.load().len(),
                 "could not fetch the keys of an OIDC issuer; retrying, and the known keys stay in use"
             ),
-            None if is_news => info!(issuer, "fetched the keys of an OIDC issuer again"),
+            None if has_changed => info!(issuer, "fetched the keys of an OIDC issuer again"),
             _ => {}
         }
         self.progress.send_modify(|progress| {
             progress.is_fetching = false;
-            progress.finished += 1;
+            progress.finished_fetches += 1;
             match error {
                 Some(_) => progress.failures += 1,
                 None => progress.fetched_at = now(),

@@ -17,7 +17,10 @@ impl Location {
         let Some(location) = uri.map(Self).filter(|url| !url.host().is_empty()) else {
             return refused("is not a URL: write it as https://HOST/PATH");
         };
-        let authority = location.0.authority().map_or("", |found| found.as_str());
+        let authority = location
+            .0
+            .authority()
+            .map_or("", |authority| authority.as_str());
         if authority.contains('@') {
             // Not quoted, because it may contain a password.
             return Err("a URL must not contain a user or a password: use tokenFile".to_owned());
@@ -38,7 +41,8 @@ impl Location {
 
     /// The URL with `/.well-known/NAME` between its host and its path (RFC 8414).
     pub fn well_known(&self, name: &str) -> Option<Self> {
-        let (scheme, authority) = (self.0.scheme()?, self.0.authority()?);
+        let scheme = self.0.scheme()?;
+        let authority = self.0.authority()?;
         let path = self.0.path().trim_end_matches('/');
         Self::parse(&format!("{scheme}://{authority}/.well-known/{name}{path}")).ok()
     }

@@ -63,8 +63,8 @@ pub fn check_key_set(input: &[u8]) {
 pub fn check_token(input: &[u8]) {
     let issuers = settings::parse(SETTINGS.as_bytes()).unwrap_or_default();
     assert_eq!(issuers.len(), 1);
-    let lines = input.splitn(2, |byte| *byte == b'\n');
-    let encoded: String = lines
+    let encoded: String = input
+        .splitn(2, |byte| *byte == b'\n')
         .map(|line| URL_SAFE_NO_PAD.encode(line) + ".")
         .collect();
     for text in [&*String::from_utf8_lossy(input), &encoded] {

@@ -153,7 +153,7 @@ pub(crate) fn quote(text: &str) -> String {
 }
 
 /// The same for the value of a claim.
-pub(crate) fn show(value: &Value) -> String {
+pub(crate) fn quote_claim(value: &Value) -> String {
     match value {
         Value::Null => "missing".to_owned(),
         value => shorten(&value.to_string()),

@@ -61,7 +61,7 @@ pub(crate) struct Source {
     pub name: String,
     /// The claim `iss` of its tokens.
     pub url: String,
-    pub place: Place,
+    pub key_source: KeySource,
     /// The discovery document to try if the default one fails.
     pub fallback: Option<Location>,
     pub ca_file: Option<PathBuf>,
@@ -71,7 +71,7 @@ pub(crate) struct Source {
 
 /// Where the keys are.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum KeySource {
     Discovery(Location),
     KeySet(Location),
     File(PathBuf),
@@ -107,16 +107,17 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Vec<Issuer>, String> {
 
 fn check_distinct(issuer: &Issuer, earlier: &Issuer) -> Result<(), String> {
     let other = &earlier.source.name;
-    let (own, theirs) = (&issuer.user_prefix, &earlier.user_prefix);
+    let prefix = &issuer.user_prefix;
+    let other_prefix = &earlier.user_prefix;
     if issuer.source.name == *other {
         Err("two issuers have this name: rename one".to_owned())
     } else if issuer.source.url == earlier.source.url {
         Err(format!(
             "issuer {other:?} has the same url: list all audiences in one entry"
         ))
-    } else if own.starts_with(theirs) || theirs.starts_with(own) {
+    } else if prefix.starts_with(other_prefix) || other_prefix.starts_with(prefix) {
         Err(format!(
-            "its userPrefix {own:?} overlaps {theirs:?} of issuer {other:?}, so one could name the users of the \
+            "its userPrefix {prefix:?} overlaps {other_prefix:?} of issuer {other:?}, so one could name the users of the \
              other: choose prefixes of which neither begins with the other"
         ))
     } else {
@@ -141,15 +142,19 @@ impl Entry {
                     .to_owned(),
             );
         }
-        let place = self.place()?;
-        let is_default = matches!(place, Place::Discovery(_)) && self.discovery_url.is_none();
+
+        let key_source = self.key_source()?;
+        let is_default =
+            matches!(key_source, KeySource::Discovery(_)) && self.discovery_url.is_none();
         let url = Location::parse(&self.url).ok().filter(|_| is_default);
         let fallback = url.and_then(|url| url.well_known(OAUTH_METADATA));
+
         let refresh = self.refresh_seconds.unwrap_or(DEFAULT_REFRESH_SECONDS);
         if !REFRESH_SECONDS.contains(&refresh) {
-            let (least, most) = REFRESH_SECONDS.into_inner();
-            return Err(format!("refreshSeconds must be from {least} to {most}"));
+            let (min, max) = REFRESH_SECONDS.into_inner();
+            return Err(format!("refreshSeconds must be from {min} to {max}"));
         }
+
         let user_claim = self.user_claim.unwrap_or_else(|| "sub".to_owned());
         if user_claim.is_empty() || self.required_claims.contains_key("") {
             return Err("userClaim or requiredClaims has an empty claim name".to_owned());
@@ -162,11 +167,12 @@ impl Entry {
                  {default_prefix:?}"
             ));
         }
+
         Ok(Issuer {
             source: Source {
                 name: self.name,
                 url: self.url,
-                place,
+                key_source,
                 fallback,
                 ca_file: self.ca_file,
                 token_file: self.token_file,
@@ -179,7 +185,7 @@ impl Entry {
         })
     }
 
-    fn place(&self) -> Result<Place, String> {
+    fn key_source(&self) -> Result<KeySource, String> {
         let locate = |field: &str, url: &str| {
             Location::parse(url).map_err(|problem| format!("{field}: {problem}"))
         };
@@ -187,11 +193,11 @@ impl Entry {
             (None, None, None) => {
                 locate("url", &self.url)?;
                 let url = format!("{}{DISCOVERY_PATH}", self.url.trim_end_matches('/'));
-                locate("url", &url).map(Place::Discovery)
+                locate("url", &url).map(KeySource::Discovery)
             }
-            (Some(url), None, None) => locate("discoveryURL", url).map(Place::Discovery),
-            (None, Some(url), None) => locate("jwksURL", url).map(Place::KeySet),
-            (None, None, Some(path)) => Ok(Place::File(path.clone())),
+            (Some(url), None, None) => locate("discoveryURL", url).map(KeySource::Discovery),
+            (None, Some(url), None) => locate("jwksURL", url).map(KeySource::KeySet),
+            (None, None, Some(path)) => Ok(KeySource::File(path.clone())),
             _ => Err("set only one of discoveryURL, jwksURL and jwksFile".to_owned()),
         }
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::{
     key_set::{self, Algorithm, Kind},
     limits::{CLOCK_SKEW, MAX_TOKEN_BYTES, MAX_USER_BYTES},
-    refusal::{Reason, Refusal, quote, show},
+    refusal::{Reason, Refusal, quote, quote_claim},
     settings::Issuer,
 };
 
@@ -93,7 +93,7 @@ impl<'a> Token<'a> {
 
     /// Checks the claims of a token whose signature is valid.
     pub fn check_claims(&self, issuer: &Issuer, now: f64) -> Result<Verified, Refusal> {
-        let subject = || show(&self.claims["sub"]);
+        let subject = || quote_claim(&self.claims["sub"]);
         let with_subject = |refusal: Refusal| Refusal {
             detail: format!("{} (subject {})", refusal.detail, subject()),
             ..refusal
@@ -109,14 +109,14 @@ impl<'a> Token<'a> {
     }
 
     fn check_audience(&self, issuer: &Issuer) -> Result<(), Refusal> {
-        let found = &self.claims["aud"];
-        let is_ours = |value: &Value| issuer.audiences.iter().any(|ours| value == ours);
-        if elements(found).iter().any(is_ours) {
+        let actual = &self.claims["aud"];
+        let is_accepted = |value: &Value| issuer.audiences.iter().any(|audience| value == audience);
+        if elements(actual).iter().any(is_accepted) {
             return Ok(());
         }
         Err(Reason::Audience.because(format!(
             "its audience is {}, and not one of {:?}",
-            show(found),
+            quote_claim(actual),
             issuer.audiences
         )))
     }
@@ -133,9 +133,10 @@ impl<'a> Token<'a> {
             return Err(Reason::Expired.because(format!("it expired {:.0} s ago", now - expiry)));
         }
         if self.claims.get("nbf").is_some() {
-            let early = time("nbf")? - now;
-            if early > skew {
-                let problem = format!("it becomes valid in {early:.0} s; check the clocks");
+            let seconds_until_valid = time("nbf")? - now;
+            if seconds_until_valid > skew {
+                let problem =
+                    format!("it becomes valid in {seconds_until_valid:.0} s; check the clocks");
                 return Err(Reason::NotYetValid.because(problem));
             }
         }
@@ -144,23 +145,23 @@ impl<'a> Token<'a> {
 
     fn check_required(&self, issuer: &Issuer) -> Result<(), Refusal> {
         for (name, required) in &issuer.required_claims {
-            let found = self.claim(name);
-            let has = |text: &str| elements(found).iter().any(|value| has_text(value, text));
+            let actual = self.claim(name);
+            let contains = |text: &str| elements(actual).iter().any(|value| has_text(value, text));
             // Only scopes are lists with spaces (RFC 8693). The group "former admins" is not the group "admins".
             let is_scope = matches!(name.trim_start_matches('/'), "scope" | "scp");
             let is_met = if is_scope {
-                let listed = found.as_str().unwrap_or_default();
-                let is_listed = |scope| listed.split(' ').any(|one| one == scope);
+                let listed = actual.as_str().unwrap_or_default();
+                let is_listed = |scope| listed.split(' ').any(|listed_scope| listed_scope == scope);
                 required
                     .split(' ')
-                    .all(|scope| has(scope) || is_listed(scope))
+                    .all(|scope| contains(scope) || is_listed(scope))
             } else {
-                has(required)
+                contains(required)
             };
             if !is_met {
                 return Err(Reason::Claims.because(format!(
                     "its claim {name} is {}, and requiredClaims needs {required:?}",
-                    show(found)
+                    quote_claim(actual)
                 )));
             }
         }
@@ -175,10 +176,10 @@ impl<'a> Token<'a> {
                            add the optional claim xms_edov to the application's tokens";
             return Err(Reason::Claims.because(problem));
         }
-        let is_name = |value: &&str| {
+        let is_valid_name = |value: &&str| {
             (1..=MAX_USER_BYTES).contains(&value.len()) && !value.contains(char::is_control)
         };
-        let value = self.claim(name).as_str().filter(is_name).ok_or_else(|| {
+        let value = self.claim(name).as_str().filter(is_valid_name).ok_or_else(|| {
             Reason::Claims.because(format!(
                 "its claim {name} must be a string of 1 to {MAX_USER_BYTES} bytes without control characters"
             ))
@@ -191,7 +192,7 @@ impl<'a> Token<'a> {
         match &self.claims["email_verified"] {
             Value::Null => ["true", "1"]
                 .iter()
-                .any(|yes| has_text(&self.claims["xms_edov"], yes)),
+                .any(|truthy| has_text(&self.claims["xms_edov"], truthy)),
             verified => has_text(verified, "true"),
         }
     }
@@ -217,9 +218,9 @@ fn elements(value: &Value) -> &[Value] {
 /// Booleans and numbers count by their JSON text.
 fn has_text(value: &Value, text: &str) -> bool {
     match value {
-        Value::String(own) => own == text,
-        Value::Bool(own) => text.parse() == Ok(*own),
-        Value::Number(own) => own.to_string() == text,
+        Value::String(actual) => actual == text,
+        Value::Bool(actual) => text.parse() == Ok(*actual),
+        Value::Number(actual) => actual.to_string() == text,
         _ => false,
     }
 }

@@ -55,7 +55,7 @@ struct Issuer {
 pub struct Verifier {
     path: PathBuf,
     /// The content of the file at the start.
-    first: Vec<u8>,
+    initial_content: Vec<u8>,
     issuers: ArcSwap<Vec<Issuer>>,
     saved: Option<Arc<SavedKeys>>,
     cache: Arc<Cache>,
@@ -74,11 +74,11 @@ impl Verifier {
             path: path.to_owned(),
             problem,
         };
-        let first = read(path).map_err(invalid)?;
-        let settings = settings::parse(&first).map_err(invalid)?;
+        let initial_content = read(path).map_err(invalid)?;
+        let settings = settings::parse(&initial_content).map_err(invalid)?;
         let verifier = Self {
             path: path.to_owned(),
-            first,
+            initial_content,
             issuers: ArcSwap::default(),
             saved: key_folder.map(|folder| Arc::new(SavedKeys::new(folder))),
             cache: Arc::default(),
@@ -98,7 +98,11 @@ impl Verifier {
     /// Why it is refused. Pass that to [`Self::report`], and never to the client.
     pub async fn verify(&self, token: &str) -> Result<Arc<str>, Refusal> {
         let digest = digest(token);
-        if let Some(verified) = self.cache.get(&digest).filter(|found| now() < found.until) {
+        if let Some(verified) = self
+            .cache
+            .get(&digest)
+            .filter(|verified| now() < verified.until)
+        {
             return Ok(verified.user);
         }
         let token = Token::parse(token)?;
@@ -118,12 +122,14 @@ impl Verifier {
         let issuers = self.issuers.load();
         let Issuer { settings, keys } = find(&issuers, token)?;
         // The signature comes first, so that the log shows only claims that the issuer has made.
-        let signed = keys.current().check_signature(token);
-        let verified = signed.and_then(|()| token.check_claims(settings, now()));
-        let verified = verified.map_err(|refusal| Refusal {
-            issuer: Some(settings.source.name.clone()),
-            ..refusal
-        })?;
+        let verified = keys
+            .current()
+            .check_signature(token)
+            .and_then(|()| token.check_claims(settings, now()))
+            .map_err(|refusal| Refusal {
+                issuer: Some(settings.source.name.clone()),
+                ..refusal
+            })?;
         let user = Arc::clone(&verified.user);
         self.cache.insert(epoch, digest, verified);
         self.verified.fetch_add(1, Relaxed);
@@ -149,8 +155,9 @@ impl Verifier {
 
     /// Fetches keys and reloads the file, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
-        let (mut tasks, mut running) = (JoinSet::new(), Vec::new());
-        let known = Some(self.first.clone());
+        let mut tasks = JoinSet::new();
+        let mut running = Vec::new();
+        let known = Some(self.initial_content.clone());
         let mut changes = Changes::new(self.path.clone(), MAX_DOCUMENT_BYTES, known);
         loop {
             self.reconcile_tasks(&mut tasks, &mut running);
@@ -183,11 +190,12 @@ impl Verifier {
 
     async fn reload(self: &Arc<Self>, content: Content) {
         let verifier = Arc::clone(self);
-        let reloaded = blocking(move || {
+        let failure = blocking(move || {
             verifier.configure(settings::parse(&content?)?);
             Ok(())
-        });
-        let failure = reloaded.await.err();
+        })
+        .await
+        .err();
         self.is_reload_failing.store(failure.is_some(), Relaxed);
         if let Some(error) = failure {
             let path = self.path.display();
@@ -201,7 +209,7 @@ impl Verifier {
         let with_keys = |settings: settings::Issuer| {
             let source = &settings.source;
             let is_same = |keys: &&Arc<Keys>| {
-                keys.source.url == source.url && keys.source.place == source.place
+                keys.source.url == source.url && keys.source.key_source == source.key_source
             };
             let keys = match old.iter().map(|issuer| &issuer.keys).find(is_same) {
                 Some(keys) if keys.source == *source => Arc::clone(keys),
@@ -230,12 +238,14 @@ fn read(path: &Path) -> Content {
 }
 
 fn find<'a>(issuers: &'a [Issuer], token: &Token<'_>) -> Result<&'a Issuer, Refusal> {
-    let url = token.issuer();
-    let url = url.ok_or_else(|| Reason::UnknownIssuer.because("it has no claim iss"))?;
-    let found = issuers
+    let url = token
+        .issuer()
+        .ok_or_else(|| Reason::UnknownIssuer.because("it has no claim iss"))?;
+    issuers
         .iter()
-        .find(|issuer| issuer.settings.source.url == url);
-    found.ok_or_else(|| {
-        Reason::UnknownIssuer.because(format!("no issuer in the file has the url {}", quote(url)))
-    })
+        .find(|issuer| issuer.settings.source.url == url)
+        .ok_or_else(|| {
+            Reason::UnknownIssuer
+                .because(format!("no issuer in the file has the url {}", quote(url)))
+        })
 }

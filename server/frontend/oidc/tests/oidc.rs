@@ -28,7 +28,7 @@ use tokio::{net::TcpListener, task::JoinSet};
 
 const DISCOVERY: &str = "/.well-known/openid-configuration";
 /// How long a condition may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(25);
+const TIMEOUT: Duration = Duration::from_secs(25);
 
 fn encode(bytes: impl AsRef<[u8]>) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
@@ -39,17 +39,17 @@ fn now() -> u64 {
 }
 
 /// An object with some fields replaced. Null removes a field.
-fn with(mut object: Value, changes: Value) -> Value {
+fn merged(mut object: Value, changes: Value) -> Value {
     let fields = object.as_object_mut().unwrap();
     fields.extend(changes.as_object().unwrap().clone());
     fields.retain(|_, value| !value.is_null());
     object
 }
 
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+async fn wait_until(condition: &str, mut is_met: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
-    while !holds().await {
-        assert!(began.elapsed() < LIMIT, "timed out until {what}");
+    while !is_met().await {
+        assert!(began.elapsed() < TIMEOUT, "timed out until {condition}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -102,15 +102,16 @@ impl Key {
                 (jwk, Box::new(sign))
             }
         };
+
         Self {
             header: json!({"alg": algorithm, "kid": id}),
-            jwk: with(jwk, json!({"kid": id})),
+            jwk: merged(jwk, json!({"kid": id})),
             sign,
         }
     }
 
     fn sign(&self, header: Value, claims: &Value) -> String {
-        let header = with(self.header.clone(), header).to_string();
+        let header = merged(self.header.clone(), header).to_string();
         let signed = format!("{}.{}", encode(header), encode(claims.to_string()));
         format!("{signed}.{}", encode((self.sign)(signed.as_bytes())))
     }
@@ -121,79 +122,93 @@ fn key_set(keys: &[&Key]) -> Value {
 }
 
 #[derive(Default)]
-struct Pages {
-    answers: HashMap<String, (StatusCode, String)>,
+struct IssuerState {
+    responses: HashMap<String, (StatusCode, String)>,
     /// The path and the `Authorization` header of each request.
     requests: Vec<(String, Option<String>)>,
 }
 
 struct Issuer {
     url: String,
-    pages: Arc<Mutex<Pages>>,
+    state: Arc<Mutex<IssuerState>>,
     _task: JoinSet<()>,
 }
 
 impl Issuer {
     async fn start(keys: &[&Key]) -> Self {
-        async fn answer(
-            State(pages): State<Arc<Mutex<Pages>>>,
+        async fn respond(
+            State(state): State<Arc<Mutex<IssuerState>>>,
             uri: Uri,
             headers: HeaderMap,
         ) -> (StatusCode, String) {
-            let mut pages = pages.lock();
-            let sent = headers
+            let mut state = state.lock();
+            let authorization = headers
                 .get("authorization")
                 .map(|value| value.to_str().unwrap().to_owned());
-            pages.requests.push((uri.path().to_owned(), sent));
-            let answer = pages.answers.get(uri.path()).cloned();
-            answer.unwrap_or((StatusCode::NOT_FOUND, String::new()))
+            state.requests.push((uri.path().to_owned(), authorization));
+            state
+                .responses
+                .get(uri.path())
+                .cloned()
+                .unwrap_or((StatusCode::NOT_FOUND, String::new()))
         }
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let (pages, mut task) = (Arc::default(), JoinSet::new());
+        let state = Arc::default();
+        let mut task = JoinSet::new();
         let router = Router::new()
-            .fallback(answer)
-            .with_state(Arc::clone(&pages));
+            .fallback(respond)
+            .with_state(Arc::clone(&state));
         task.spawn(async { axum::serve(listener, router).await.unwrap() });
         let issuer = Self {
             url,
-            pages,
+            state,
             _task: task,
         };
-        issuer.discover(&issuer.url, &format!("{}/keys", issuer.url));
+        issuer.set_discovery(&issuer.url, &format!("{}/keys", issuer.url));
         issuer.publish(keys);
         issuer
     }
 
-    fn answer(&self, path: &str, status: u16, body: impl ToString) {
-        let answer = (StatusCode::from_u16(status).unwrap(), body.to_string());
-        self.pages.lock().answers.insert(path.to_owned(), answer);
+    fn respond(&self, path: &str, status: u16, body: impl ToString) {
+        let response = (StatusCode::from_u16(status).unwrap(), body.to_string());
+        self.state
+            .lock()
+            .responses
+            .insert(path.to_owned(), response);
     }
 
-    fn discover(&self, issuer: &str, keys: &str) {
-        self.answer(DISCOVERY, 200, json!({"issuer": issuer, "jwks_uri": keys}));
+    fn set_discovery(&self, issuer: &str, keys: &str) {
+        self.respond(DISCOVERY, 200, json!({"issuer": issuer, "jwks_uri": keys}));
     }
 
     fn publish(&self, keys: &[&Key]) {
-        self.answer("/keys", 200, key_set(keys));
+        self.respond("/keys", 200, key_set(keys));
     }
 
     /// The `Authorization` header of each request for a path.
     fn requests(&self, path: &str) -> Vec<Option<String>> {
-        let pages = self.pages.lock();
-        let requests = pages.requests.iter().filter(|(asked, _)| asked == path);
-        requests.map(|(_, sent)| sent.clone()).collect()
+        let state = self.state.lock();
+        state
+            .requests
+            .iter()
+            .filter(|(requested_path, _)| requested_path == path)
+            .map(|(_, authorization)| authorization.clone())
+            .collect()
     }
 
+    /// This issuer's entry in the file of issuers, with some fields replaced.
     fn entry(&self, changes: Value) -> Value {
-        with(
+        merged(
             json!({"name": "corp", "url": self.url, "audiences": ["cairn", "etcd"]}),
             changes,
         )
     }
 
+    /// Valid claims for the user ann, with some replaced.
     fn claims(&self, changes: Value) -> Value {
-        with(
+        merged(
             json!({"iss": self.url, "aud": "cairn", "sub": "ann", "exp": now() + 3600}),
             changes,
         )
@@ -205,13 +220,13 @@ impl Issuer {
 }
 
 /// A running verifier, and its files.
-struct Site {
+struct Fixture {
     verifier: Arc<Verifier>,
     task: JoinSet<()>,
     folder: TempDir,
 }
 
-impl Site {
+impl Fixture {
     fn start(entries: &[Value]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         fs::write(
@@ -223,7 +238,8 @@ impl Site {
     }
 
     fn start_in(folder: TempDir) -> Self {
-        let (file, keys) = (folder.path().join("file"), folder.path().join("keys"));
+        let file = folder.path().join("file");
+        let keys = folder.path().join("keys");
         let verifier = Verifier::open(&file, Some(keys)).unwrap();
         let mut task = JoinSet::new();
         task.spawn(Arc::clone(&verifier).run());
@@ -244,69 +260,77 @@ impl Site {
     }
 
     /// Replaces the file as Kubernetes does: by swapping a symlink.
-    fn swap(&self, version: &str, text: impl ToString) {
+    fn replace_file(&self, version: &str, text: impl ToString) {
         fs::write(self.path(version), text.to_string()).unwrap();
         symlink(self.path(version), self.path("link")).unwrap();
         fs::rename(self.path("link"), self.path("file")).unwrap();
     }
 
     async fn user(&self, token: &str) -> Result<String, Reason> {
-        let verified = self.verifier.verify(token).await;
-        verified.map(|user| user.to_string()).map_err(|refusal| {
-            let detail = refusal.detail;
-            assert!(!detail.is_empty() && (token.len() < 20 || !detail.contains(token)));
-            refusal.reason
-        })
+        self.verifier
+            .verify(token)
+            .await
+            .map(|user| user.to_string())
+            .map_err(|refusal| {
+                let detail = refusal.detail;
+                assert!(!detail.is_empty() && (token.len() < 20 || !detail.contains(token)));
+                refusal.reason
+            })
     }
 
-    async fn until_user(&self, token: &str, expected: Result<&str, Reason>) {
+    async fn wait_for_user(&self, token: &str, expected: Result<&str, Reason>) {
         let expected = expected.map(str::to_owned);
-        until(&format!("{expected:?}"), async || {
+        wait_until(&format!("{expected:?}"), async || {
             self.user(token).await == expected
         })
         .await;
     }
 
-    async fn until_fetch_fails(&self, text: &str) {
+    async fn wait_for_fetch_error(&self, text: &str) {
         let error = || self.verifier.status().issuers[0].error.clone();
-        until(text, async || {
+        wait_until(text, async || {
             error().is_some_and(|error| error.contains(text))
         })
         .await;
     }
 }
 
-fn ann() -> Result<String, Reason> {
+/// The result for a valid token with the default claims.
+fn user_ann() -> Result<String, Reason> {
     Ok("corp:ann".to_owned())
 }
 
 #[tokio::test]
-async fn each_kind_of_key_verifies_only_its_own_tokens() {
+async fn each_key_type_verifies_only_its_own_tokens() {
     let algorithms = [
         "RS256", "RS512", "PS256", "ES256", "ES384", "ES512", "EdDSA",
     ];
     let keys = algorithms.map(|algorithm| Key::new(algorithm, algorithm));
     let issuer = Issuer::start(&keys.each_ref()).await;
-    let site = Site::start(&[issuer.entry(json!({}))]);
+    let fixture = Fixture::start(&[issuer.entry(json!({}))]);
     let claims = issuer.claims(json!({}));
     for (key, algorithm) in keys.iter().zip(algorithms) {
-        assert_eq!(site.user(&key.sign(json!({}), &claims)).await, ann());
         assert_eq!(
-            site.user(&key.sign(json!({"kid": null}), &claims)).await,
-            ann()
+            fixture.user(&key.sign(json!({}), &claims)).await,
+            user_ann()
+        );
+        assert_eq!(
+            fixture.user(&key.sign(json!({"kid": null}), &claims)).await,
+            user_ann()
         );
         // The same ID, and its own key in the header.
         let other = Key::new(algorithm, algorithm);
         let token = other.sign(json!({"jwk": other.jwk}), &claims);
-        assert_eq!(site.user(&token).await, Err(Reason::Signature));
+        assert_eq!(fixture.user(&token).await, Err(Reason::Signature));
     }
 }
 
 #[tokio::test]
-async fn a_token_cannot_choose_a_weak_algorithm_or_change() {
+async fn weak_algorithms_and_tampered_tokens_are_refused() {
     let key = Key::new("a", "EdDSA");
     let issuer = Issuer::start(&[&key]).await;
-    let site = Site::start(&[issuer.entry(json!({}))]);
+    let fixture = Fixture::start(&[issuer.entry(json!({}))]);
+
     let claims = issuer.claims(json!({}));
     let secret = hmac::Key::new(hmac::HMAC_SHA256, key.jwk["x"].as_str().unwrap().as_bytes());
     let shared = Key {
@@ -317,6 +341,7 @@ async fn a_token_cannot_choose_a_weak_algorithm_or_change() {
         sign: Box::new(|_| Vec::new()),
         ..Key::new("a", "EdDSA")
     };
+
     for (token, reason) in [
         (
             shared.sign(json!({"alg": "HS256"}), &claims),
@@ -347,29 +372,35 @@ async fn a_token_cannot_choose_a_weak_algorithm_or_change() {
         ("a.b.c.d.e".to_owned(), Reason::Malformed),
         (key.sign(json!({}), &json!([])), Reason::Malformed),
     ] {
-        assert_eq!(site.user(&token).await, Err(reason), "{token}");
+        assert_eq!(fixture.user(&token).await, Err(reason), "{token}");
     }
+
     let token = issuer.token(&key, json!({}));
-    assert_eq!(site.user(&token).await, ann());
-    for at in 0..token.len() {
-        site.user(&token[..at]).await.unwrap_err();
+    assert_eq!(fixture.user(&token).await, user_ann());
+    // Every truncation and every flipped bit is refused.
+    for index in 0..token.len() {
+        fixture.user(&token[..index]).await.unwrap_err();
         let mut changed = token.clone().into_bytes();
-        changed[at] ^= 1;
-        site.user(str::from_utf8(&changed).unwrap())
+        changed[index] ^= 1;
+        fixture
+            .user(str::from_utf8(&changed).unwrap())
             .await
             .unwrap_err();
     }
 }
 
 #[tokio::test]
-async fn claims_are_checked() {
+async fn invalid_claims_are_refused() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
-    let site = Site::start(&[issuer.entry(json!({}))]);
+    let fixture = Fixture::start(&[issuer.entry(json!({}))]);
     let skew = limits::CLOCK_SKEW.as_secs();
     for (changes, expected) in [
-        (json!({"aud": ["other", "etcd"]}), ann()),
-        (json!({"exp": now() - 1, "nbf": now() + skew - 1}), ann()),
+        (json!({"aud": ["other", "etcd"]}), user_ann()),
+        (
+            json!({"exp": now() - 1, "nbf": now() + skew - 1}),
+            user_ann(),
+        ),
         (json!({"sub": "root"}), Ok("corp:root".to_owned())),
         (json!({"aud": "other"}), Err(Reason::Audience)),
         (json!({"aud": []}), Err(Reason::Audience)),
@@ -395,31 +426,35 @@ async fn claims_are_checked() {
         ),
     ] {
         let token = issuer.token(&key, changes.clone());
-        assert_eq!(site.user(&token).await, expected, "{changes}");
+        assert_eq!(fixture.user(&token).await, expected, "{changes}");
     }
 }
 
 #[tokio::test]
-async fn an_email_must_be_verified_and_required_claims_must_match() {
+async fn unverified_email_or_missing_required_claim_is_refused() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
     let required = json!({"hd": "example.com", "groups": "dba", "/k.io/level": "3", "mfa": true});
     let entry = json!({"userClaim": "email", "userPrefix": "mail/", "requiredClaims": required});
-    let site = Site::start(&[issuer.entry(entry)]);
-    let good = json!({
+    let fixture = Fixture::start(&[issuer.entry(entry)]);
+
+    let valid = json!({
         "email": "ann@example.com", "email_verified": true,
         "hd": "example.com", "groups": ["dev", "dba"], "k.io": {"level": 3}, "mfa": true,
     });
     let user = async |changes| {
-        site.user(&issuer.token(&key, with(good.clone(), changes)))
+        fixture
+            .user(&issuer.token(&key, merged(valid.clone(), changes)))
             .await
     };
+
     assert_eq!(user(json!({})).await.unwrap(), "mail/ann@example.com");
     user(json!({"email_verified": "true"})).await.unwrap();
     for verified in [json!(true), json!("1")] {
-        let of_entra = json!({"email_verified": null, "xms_edov": verified});
-        user(of_entra).await.unwrap();
+        let entra_claims = json!({"email_verified": null, "xms_edov": verified});
+        user(entra_claims).await.unwrap();
     }
+
     for changes in [
         json!({"email_verified": false}),
         json!({"email_verified": false, "xms_edov": true}),
@@ -441,56 +476,59 @@ async fn an_email_must_be_verified_and_required_claims_must_match() {
 }
 
 #[tokio::test]
-async fn scopes_are_a_list_with_spaces_or_an_array() {
+async fn scopes_match_as_string_or_array() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
     for claim in ["scope", "scp"] {
-        let site = Site::start(&[issuer.entry(json!({"requiredClaims": {claim: "read write"}}))]);
+        let fixture =
+            Fixture::start(&[issuer.entry(json!({"requiredClaims": {claim: "read write"}}))]);
         for (scopes, expected) in [
-            (json!("openid write read"), ann()),
-            (json!(["write", "read"]), ann()),
+            (json!("openid write read"), user_ann()),
+            (json!(["write", "read"]), user_ann()),
             (json!("read writer"), Err(Reason::Claims)),
             (json!(null), Err(Reason::Claims)),
         ] {
             let token = issuer.token(&key, json!({claim: scopes}));
-            assert_eq!(site.user(&token).await, expected, "{claim}: {scopes}");
+            assert_eq!(fixture.user(&token).await, expected, "{claim}: {scopes}");
         }
     }
 }
 
 #[tokio::test]
-async fn an_oauth_server_without_openid_connect_is_discovered() {
+async fn discovery_falls_back_to_oauth_metadata() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
-    issuer.answer(DISCOVERY, 200, "<html>");
+    issuer.respond(DISCOVERY, 200, "<html>");
     for path in ["", "/tenant"] {
         let url = format!("{}{path}", issuer.url);
         let document = json!({"issuer": url, "jwks_uri": format!("{}/keys", issuer.url)});
-        issuer.answer(
+        issuer.respond(
             &format!("/.well-known/oauth-authorization-server{path}"),
             200,
             document,
         );
-        let site = Site::start(&[issuer.entry(json!({"url": url}))]);
+        let fixture = Fixture::start(&[issuer.entry(json!({"url": url}))]);
         assert_eq!(
-            site.user(&issuer.token(&key, json!({"iss": url}))).await,
-            ann()
+            fixture.user(&issuer.token(&key, json!({"iss": url}))).await,
+            user_ann()
         );
     }
 }
 
 #[tokio::test]
-async fn an_issuer_cannot_sign_for_another() {
-    let (a, b) = (Key::new("k", "ES256"), Key::new("k", "ES256"));
-    let (corp, other) = (Issuer::start(&[&a]).await, Issuer::start(&[&b]).await);
-    let site = Site::start(&[corp.entry(json!({})), other.entry(json!({"name": "other"}))]);
-    assert_eq!(site.user(&corp.token(&a, json!({}))).await, ann());
+async fn issuer_cannot_sign_for_another() {
+    let a = Key::new("k", "ES256");
+    let b = Key::new("k", "ES256");
+    let corp = Issuer::start(&[&a]).await;
+    let other = Issuer::start(&[&b]).await;
+    let fixture = Fixture::start(&[corp.entry(json!({})), other.entry(json!({"name": "other"}))]);
+    assert_eq!(fixture.user(&corp.token(&a, json!({}))).await, user_ann());
     assert_eq!(
-        site.user(&other.token(&b, json!({}))).await.unwrap(),
+        fixture.user(&other.token(&b, json!({}))).await.unwrap(),
         "other:ann"
     );
     assert_eq!(
-        site.user(&corp.token(&b, json!({}))).await,
+        fixture.user(&corp.token(&b, json!({}))).await,
         Err(Reason::Signature)
     );
 }
@@ -506,98 +544,105 @@ async fn keys_for_other_purposes_are_skipped() {
         json!({"n": encode([0xff; 128])}),
         json!({"kty": "oct", "k": "c2VjcmV0"}),
     ] {
-        let (issuer, good) = (Issuer::start(&[]).await, Key::new("b", "ES256"));
-        let keys = json!({"keys": [with(key.jwk.clone(), changes.clone()), 7, good.jwk]});
-        issuer.answer("/keys", 200, keys);
-        let site = Site::start(&[issuer.entry(json!({}))]);
-        assert_eq!(site.user(&issuer.token(&good, json!({}))).await, ann());
-        let refused = site.user(&issuer.token(&key, json!({}))).await;
+        let issuer = Issuer::start(&[]).await;
+        let valid = Key::new("b", "ES256");
+        let keys = json!({"keys": [merged(key.jwk.clone(), changes.clone()), 7, valid.jwk]});
+        issuer.respond("/keys", 200, keys);
+        let fixture = Fixture::start(&[issuer.entry(json!({}))]);
+        assert_eq!(
+            fixture.user(&issuer.token(&valid, json!({}))).await,
+            user_ann()
+        );
+        let refused = fixture.user(&issuer.token(&key, json!({}))).await;
         assert_eq!(refused, Err(Reason::UnknownKey), "{changes}");
     }
 }
 
 #[tokio::test]
-async fn the_cache_is_bounded_and_keeps_a_token_in_use() {
+async fn bounded_cache_keeps_token_in_use() {
     let key = Key::new("a", "EdDSA");
     let issuer = Issuer::start(&[&key]).await;
-    let site = Site::start(&[issuer.entry(json!({}))]);
-    let busy = issuer.token(&key, json!({}));
+    let fixture = Fixture::start(&[issuer.entry(json!({}))]);
+    let hot_token = issuer.token(&key, json!({}));
     let count = limits::MAX_CACHED_TOKENS + 100;
     for n in 0..count {
-        assert_eq!(site.user(&busy).await, ann());
+        assert_eq!(fixture.user(&hot_token).await, user_ann());
         assert_eq!(
-            site.user(&issuer.token(&key, json!({"jti": n}))).await,
-            ann()
+            fixture.user(&issuer.token(&key, json!({"jti": n}))).await,
+            user_ann()
         );
     }
-    let status = site.verifier.status();
+    let status = fixture.verifier.status();
     assert_eq!(status.verified, count as u64 + 1);
     assert!(status.cached <= limits::MAX_CACHED_TOKENS);
 }
 
 #[tokio::test]
-async fn a_cached_token_expires() {
+async fn cached_token_expires() {
     let key = Key::new("a", "EdDSA");
     let issuer = Issuer::start(&[&key]).await;
-    let site = Site::start(&[issuer.entry(json!({}))]);
+    let fixture = Fixture::start(&[issuer.entry(json!({}))]);
     let mut token = String::new();
-    until("a token is cached in its last seconds", async || {
+    wait_until("a token is cached in its last seconds", async || {
         token = issuer.token(
             &key,
             json!({"exp": now() + 2 - limits::CLOCK_SKEW.as_secs()}),
         );
-        site.user(&token).await.is_ok()
+        fixture.user(&token).await.is_ok()
     })
     .await;
-    site.until_user(&token, Err(Reason::Expired)).await;
+    fixture.wait_for_user(&token, Err(Reason::Expired)).await;
 }
 
 #[tokio::test]
-async fn an_unknown_key_causes_one_fetch_that_also_ends_the_old_key() {
-    let (old, new) = (Key::new("old", "ES256"), Key::new("new", "ES256"));
+async fn unknown_key_triggers_one_fetch_and_rotation() {
+    let old = Key::new("old", "ES256");
+    let new = Key::new("new", "ES256");
     let issuer = Issuer::start(&[&old]).await;
-    let site = Site::start(&[issuer.entry(json!({}))]);
+    let fixture = Fixture::start(&[issuer.entry(json!({}))]);
     let cached = issuer.token(&old, json!({}));
-    assert_eq!(site.user(&cached).await, ann());
+    assert_eq!(fixture.user(&cached).await, user_ann());
     issuer.publish(&[&new]);
     let began = Instant::now();
     let mut calls = JoinSet::new();
     for n in 0..50 {
-        let (verifier, token) = (
-            Arc::clone(&site.verifier),
-            issuer.token(&new, json!({"jti": n})),
-        );
+        let verifier = Arc::clone(&fixture.verifier);
+        let token = issuer.token(&new, json!({"jti": n}));
         calls.spawn(async move { verifier.verify(&token).await.unwrap() });
     }
     calls.join_all().await;
     for _ in 0..50 {
-        assert_eq!(site.user(&cached).await, Err(Reason::UnknownKey));
+        assert_eq!(fixture.user(&cached).await, Err(Reason::UnknownKey));
     }
     let intervals = began.elapsed().as_secs() / limits::MIN_DEMAND_INTERVAL.as_secs();
     assert!(issuer.requests("/keys").len() as u64 <= 2 + intervals);
 }
 
 #[tokio::test]
-async fn a_withdrawn_key_ends_at_the_periodic_fetch() {
+async fn periodic_fetch_drops_withdrawn_key() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
-    let site = Site::start(&[issuer.entry(json!({"refreshSeconds": 1}))]);
+    let fixture = Fixture::start(&[issuer.entry(json!({"refreshSeconds": 1}))]);
     let token = issuer.token(&key, json!({}));
-    assert_eq!(site.user(&token).await, ann());
+    assert_eq!(fixture.user(&token).await, user_ann());
     issuer.publish(&[]);
-    site.until_user(&token, Err(Reason::UnknownKey)).await;
-    issuer.answer("/keys", 503, "");
-    let site = Site::start_in(site.stop().await);
-    assert_eq!(site.user(&token).await, Err(Reason::UnknownKey));
+    fixture.wait_for_user(&token, Err(Reason::UnknownKey)).await;
+    issuer.respond("/keys", 503, "");
+    let fixture = Fixture::start_in(fixture.stop().await);
+    assert_eq!(fixture.user(&token).await, Err(Reason::UnknownKey));
 }
 
 #[tokio::test]
-async fn known_keys_outlast_each_failure_of_the_issuer() {
+async fn known_keys_survive_issuer_failures() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
-    let site = Site::start(&[issuer.entry(json!({"refreshSeconds": 1}))]);
-    assert_eq!(site.user(&issuer.token(&key, json!({}))).await, ann());
-    let many = key_set(&[&key; limits::MAX_KEYS + 1]).to_string();
+    let fixture = Fixture::start(&[issuer.entry(json!({"refreshSeconds": 1}))]);
+    assert_eq!(
+        fixture.user(&issuer.token(&key, json!({}))).await,
+        user_ann()
+    );
+
+    let too_many_keys = key_set(&[&key; limits::MAX_KEYS + 1]).to_string();
     for (status, body, error) in [
         (503, String::new(), "status 503"),
         (302, String::new(), "redirects are not followed"),
@@ -609,151 +654,169 @@ async fn known_keys_outlast_each_failure_of_the_issuer() {
             " ".repeat(limits::MAX_DOCUMENT_BYTES + 1),
             "the answer has more than",
         ),
-        (200, many, "signing keys"),
+        (200, too_many_keys, "signing keys"),
     ] {
-        issuer.answer("/keys", status, body);
-        site.until_fetch_fails(error).await;
+        issuer.respond("/keys", status, body);
+        fixture.wait_for_fetch_error(error).await;
         assert_eq!(
-            site.user(&issuer.token(&key, json!({"jti": error}))).await,
-            ann()
+            fixture
+                .user(&issuer.token(&key, json!({"jti": error})))
+                .await,
+            user_ann()
         );
     }
 }
 
 #[tokio::test]
-async fn an_issuer_that_never_answers_delays_no_known_key() {
+async fn unresponsive_issuer_does_not_delay_others() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());
-    let site = Site::start(&[
+    let fixture = Fixture::start(&[
         issuer.entry(json!({"name": "silent", "url": url})),
         issuer.entry(json!({})),
     ]);
-    assert_eq!(site.user(&issuer.token(&key, json!({}))).await, ann());
+    assert_eq!(
+        fixture.user(&issuer.token(&key, json!({}))).await,
+        user_ann()
+    );
     let waiting = issuer.token(&key, json!({"iss": url}));
-    assert_eq!(site.user(&waiting).await, Err(Reason::UnknownKey));
-    site.until_fetch_fails("no answer within").await;
+    assert_eq!(fixture.user(&waiting).await, Err(Reason::UnknownKey));
+    fixture.wait_for_fetch_error("no answer within").await;
 }
 
 #[tokio::test]
-async fn saved_keys_serve_only_the_issuer_that_they_are_from() {
+async fn saved_keys_require_same_issuer_and_url() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
-    let site = Site::start(&[issuer.entry(json!({}))]);
+    let fixture = Fixture::start(&[issuer.entry(json!({}))]);
     let token = issuer.token(&key, json!({}));
-    assert_eq!(site.user(&token).await, ann());
-    issuer.answer("/keys", 503, "");
-    let mut site = Site::start_in(site.stop().await);
-    assert_eq!(site.user(&token).await, ann());
+    assert_eq!(fixture.user(&token).await, user_ann());
+    issuer.respond("/keys", 503, "");
+    let mut fixture = Fixture::start_in(fixture.stop().await);
+    assert_eq!(fixture.user(&token).await, user_ann());
 
-    let saved = site.path("keys/corp.json");
-    let good = fs::read(&saved).unwrap();
-    fs::write(&saved, &good[..good.len() / 2]).unwrap();
-    site = Site::start_in(site.stop().await);
-    assert_eq!(site.user(&token).await, Err(Reason::UnknownKey));
-    fs::write(&saved, good).unwrap();
+    let saved = fixture.path("keys/corp.json");
+    let valid = fs::read(&saved).unwrap();
+    fs::write(&saved, &valid[..valid.len() / 2]).unwrap();
+    fixture = Fixture::start_in(fixture.stop().await);
+    assert_eq!(fixture.user(&token).await, Err(Reason::UnknownKey));
+    fs::write(&saved, valid).unwrap();
     let discovery = format!("{}{DISCOVERY}", issuer.url);
     for (version, changes) in [
         ("1", json!({"jwksURL": format!("{}/other", issuer.url)})),
         ("2", json!({"url": "another", "discoveryURL": discovery})),
     ] {
-        site.swap(version, json!({"issuers": [issuer.entry(changes)]}));
-        site = Site::start_in(site.stop().await);
-        assert_eq!(site.verifier.status().issuers[0].keys, 0);
+        fixture.replace_file(version, json!({"issuers": [issuer.entry(changes)]}));
+        fixture = Fixture::start_in(fixture.stop().await);
+        assert_eq!(fixture.verifier.status().issuers[0].keys, 0);
     }
-    site.swap("3", "issuers: []");
-    until("the keys are deleted", async || !saved.exists()).await;
+    fixture.replace_file("3", "issuers: []");
+    wait_until("the keys are deleted", async || !saved.exists()).await;
 }
 
 #[tokio::test]
-async fn discovery_must_be_of_the_issuer_and_name_a_secure_url() {
+async fn discovery_requires_matching_issuer_and_https() {
     let issuer = Issuer::start(&[]).await;
-    let site = Site::start(&[issuer.entry(json!({"refreshSeconds": 1}))]);
-    issuer.discover("another", &format!("{}/keys", issuer.url));
-    site.until_fetch_fails("they must be equal").await;
-    issuer.discover(
+    let fixture = Fixture::start(&[issuer.entry(json!({"refreshSeconds": 1}))]);
+    issuer.set_discovery("another", &format!("{}/keys", issuer.url));
+    fixture.wait_for_fetch_error("they must be equal").await;
+    issuer.set_discovery(
         &issuer.url,
         &format!("{}/keys", issuer.url.replace("http", "ftp")),
     );
-    site.until_fetch_fails("must use https").await;
+    fixture.wait_for_fetch_error("must use https").await;
     assert!(issuer.requests("/keys").is_empty());
 }
 
 #[tokio::test]
-async fn the_bearer_token_is_read_for_each_fetch_and_stays_at_its_origin() {
-    let (issuer, other) = (Issuer::start(&[]).await, Issuer::start(&[]).await);
+async fn bearer_token_is_reread_and_stays_at_origin() {
+    let issuer = Issuer::start(&[]).await;
+    let other = Issuer::start(&[]).await;
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("token");
     fs::write(&file, "first\n").unwrap();
-    let site = Site::start(&[issuer.entry(json!({"tokenFile": file, "refreshSeconds": 1}))]);
-    let has_got = |token: &str| {
+    let fixture = Fixture::start(&[issuer.entry(json!({"tokenFile": file, "refreshSeconds": 1}))]);
+    let has_received = |token: &str| {
         issuer
             .requests("/keys")
             .contains(&Some(format!("Bearer {token}")))
     };
-    until("the first is sent", async || has_got("first")).await;
+    wait_until("the first is sent", async || has_received("first")).await;
     fs::write(&file, "second").unwrap();
-    until("the second is sent", async || has_got("second")).await;
-    other.answer("/keys", 401, "");
-    issuer.discover(&issuer.url, &format!("{}/keys", other.url));
-    site.until_fetch_fails("set jwksURL").await;
+    wait_until("the second is sent", async || has_received("second")).await;
+    other.respond("/keys", 401, "");
+    issuer.set_discovery(&issuer.url, &format!("{}/keys", other.url));
+    fixture.wait_for_fetch_error("set jwksURL").await;
     assert!(other.requests("/keys").iter().all(Option::is_none));
 }
 
 #[tokio::test]
 async fn keys_from_a_file_are_reloaded() {
-    let (old, new) = (Key::new("k", "ES256"), Key::new("k", "ES256"));
+    let old = Key::new("k", "ES256");
+    let new = Key::new("k", "ES256");
     let issuer = Issuer::start(&[]).await;
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("keys");
-    let site = Site::start(&[issuer.entry(json!({"jwksFile": file}))]);
-    site.until_fetch_fails("could not read jwksFile").await;
+    let fixture = Fixture::start(&[issuer.entry(json!({"jwksFile": file}))]);
+    fixture
+        .wait_for_fetch_error("could not read jwksFile")
+        .await;
     let token = issuer.token(&old, json!({}));
     fs::write(&file, key_set(&[&old]).to_string()).unwrap();
-    site.until_user(&token, Ok("corp:ann")).await;
+    fixture.wait_for_user(&token, Ok("corp:ann")).await;
     fs::write(&file, key_set(&[&new]).to_string()).unwrap();
-    site.until_user(&token, Err(Reason::Signature)).await;
-    assert_eq!(site.user(&issuer.token(&new, json!({}))).await, ann());
-    assert!(issuer.pages.lock().requests.is_empty());
+    fixture.wait_for_user(&token, Err(Reason::Signature)).await;
+    assert_eq!(
+        fixture.user(&issuer.token(&new, json!({}))).await,
+        user_ann()
+    );
+    assert!(issuer.state.lock().requests.is_empty());
 }
 
 #[tokio::test]
-async fn a_new_file_applies_to_cached_tokens_and_a_bad_one_changes_nothing() {
+async fn reload_affects_cached_tokens_unless_invalid() {
     let key = Key::new("a", "ES256");
     let issuer = Issuer::start(&[&key]).await;
-    let site = Site::start(&[]);
+    let fixture = Fixture::start(&[]);
     let token = issuer.token(&key, json!({}));
-    assert_eq!(site.user(&token).await, Err(Reason::UnknownIssuer));
+    assert_eq!(fixture.user(&token).await, Err(Reason::UnknownIssuer));
+
     let file = |changes| json!({"issuers": [issuer.entry(changes)]});
-    site.swap("1", file(json!({})));
-    site.until_user(&token, Ok("corp:ann")).await;
+    fixture.replace_file("1", file(json!({})));
+    fixture.wait_for_user(&token, Ok("corp:ann")).await;
+
     // The keys survive each reload without the issuer.
-    issuer.answer("/keys", 503, "");
-    site.swap("2", file(json!({"audiences": []})));
-    until("the reload fails", async || {
-        site.verifier.status().is_reload_failing
+    issuer.respond("/keys", 503, "");
+    fixture.replace_file("2", file(json!({"audiences": []})));
+    wait_until("the reload fails", async || {
+        fixture.verifier.status().is_reload_failing
     })
     .await;
-    assert_eq!(site.user(&token).await, ann());
-    site.swap(
+    assert_eq!(fixture.user(&token).await, user_ann());
+
+    fixture.replace_file(
         "3",
         file(json!({"userPrefix": "new:", "refreshSeconds": 60})),
     );
-    site.until_user(&token, Ok("new:ann")).await;
-    until("the reload succeeds", async || {
-        !site.verifier.status().is_reload_failing
+    fixture.wait_for_user(&token, Ok("new:ann")).await;
+    wait_until("the reload succeeds", async || {
+        !fixture.verifier.status().is_reload_failing
     })
     .await;
-    site.swap("4", file(json!({"audiences": ["other"]})));
-    site.until_user(&token, Err(Reason::Audience)).await;
-    site.swap("5", "issuers: []");
-    site.until_user(&token, Err(Reason::UnknownIssuer)).await;
+
+    fixture.replace_file("4", file(json!({"audiences": ["other"]})));
+    fixture.wait_for_user(&token, Err(Reason::Audience)).await;
+    fixture.replace_file("5", "issuers: []");
+    fixture
+        .wait_for_user(&token, Err(Reason::UnknownIssuer))
+        .await;
 }
 
 /// These verifiers never run, so no URL is contacted.
 #[test]
-fn a_bad_file_is_refused_with_its_reason() {
+fn invalid_file_is_refused_with_reason() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("file");
     let open = |text: &str| {
@@ -762,21 +825,24 @@ fn a_bad_file_is_refused_with_its_reason() {
             .map(drop)
             .map_err(|error| error.to_string())
     };
+
     let first = json!({"name": "a", "url": "https://a.test", "audiences": ["cairn"]});
-    let second = |changes| {
-        let entry = with(
+    let with_second = |changes| {
+        let entry = merged(
             first.clone(),
             json!({"name": "b", "url": "https://b.test/"}),
         );
-        json!({"issuers": [first, with(entry, changes)]}).to_string()
+        json!({"issuers": [first, merged(entry, changes)]}).to_string()
     };
-    for good in [
-        second(json!({})),
-        second(json!({"url": "kubernetes/serviceaccount", "jwksURL": "http://[::1]:1/keys"})),
+
+    for valid in [
+        with_second(json!({})),
+        with_second(json!({"url": "kubernetes/serviceaccount", "jwksURL": "http://[::1]:1/keys"})),
         "issuers:\n- name: a\n  url: http://localhost:1\n  audiences: [123]\n  requiredClaims: {n: 1}\n".to_owned(),
     ] {
-        open(&good).unwrap();
+        open(&valid).unwrap();
     }
+
     for (text, expected) in [
         (String::new(), "it is empty"),
         ("{}".to_owned(), "issuers"),
@@ -788,42 +854,54 @@ fn a_bad_file_is_refused_with_its_reason() {
             "more than 64 issuers",
         ),
         (
-            second(json!({"jwksUrl": "https://b.test"})),
+            with_second(json!({"jwksUrl": "https://b.test"})),
             "unknown field `jwksUrl`",
         ),
-        (second(json!({"name": "../b"})), "DNS label"),
-        (second(json!({"name": "a"})), "two issuers have this name"),
-        (second(json!({"url": "https://a.test"})), "the same url"),
-        (second(json!({"url": "http://b.test"})), "must use https"),
+        (with_second(json!({"name": "../b"})), "DNS label"),
         (
-            second(json!({"url": "http://localhost.test"})),
+            with_second(json!({"name": "a"})),
+            "two issuers have this name",
+        ),
+        (
+            with_second(json!({"url": "https://a.test"})),
+            "the same url",
+        ),
+        (
+            with_second(json!({"url": "http://b.test"})),
             "must use https",
         ),
-        (second(json!({"url": "b.test"})), "must use https"),
         (
-            second(json!({"url": "https://u:p@b.test"})),
+            with_second(json!({"url": "http://localhost.test"})),
+            "must use https",
+        ),
+        (with_second(json!({"url": "b.test"})), "must use https"),
+        (
+            with_second(json!({"url": "https://u:p@b.test"})),
             "user or a password",
         ),
-        (second(json!({"url": "https://b.test:99999"})), "url: "),
-        (second(json!({"jwksURL": "http://b.test"})), "jwksURL: "),
+        (with_second(json!({"url": "https://b.test:99999"})), "url: "),
         (
-            second(json!({"discoveryURL": "http://b.test"})),
+            with_second(json!({"jwksURL": "http://b.test"})),
+            "jwksURL: ",
+        ),
+        (
+            with_second(json!({"discoveryURL": "http://b.test"})),
             "discoveryURL: ",
         ),
         (
-            second(json!({"jwksURL": "https://b.test", "jwksFile": "f"})),
+            with_second(json!({"jwksURL": "https://b.test", "jwksFile": "f"})),
             "only one of",
         ),
-        (second(json!({"audiences": null})), "audiences"),
-        (second(json!({"audiences": []})), "audiences needs"),
-        (second(json!({"audiences": [""]})), "audiences needs"),
-        (second(json!({"userPrefix": ""})), "the user root"),
-        (second(json!({"userPrefix": "ro"})), "the user root"),
-        (second(json!({"userPrefix": "a"})), "overlaps"),
-        (second(json!({"userPrefix": "a:b:"})), "overlaps"),
-        (second(json!({"userClaim": ""})), "empty claim name"),
+        (with_second(json!({"audiences": null})), "audiences"),
+        (with_second(json!({"audiences": []})), "audiences needs"),
+        (with_second(json!({"audiences": [""]})), "audiences needs"),
+        (with_second(json!({"userPrefix": ""})), "the user root"),
+        (with_second(json!({"userPrefix": "ro"})), "the user root"),
+        (with_second(json!({"userPrefix": "a"})), "overlaps"),
+        (with_second(json!({"userPrefix": "a:b:"})), "overlaps"),
+        (with_second(json!({"userClaim": ""})), "empty claim name"),
         (
-            second(json!({"refreshSeconds": 0})),
+            with_second(json!({"refreshSeconds": 0})),
             "refreshSeconds must be",
         ),
     ] {

@@ -13,9 +13,9 @@ use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use crate::Error;
 
 /// Maximum nesting depth of messages: the limit of the services' protobuf library.
-const MAX_MESSAGES: usize = 100;
+const MAX_MESSAGE_DEPTH: usize = 100;
 /// Maximum nesting depth of a skipped value, as in protojson.
-const MAX_SKIPPED: usize = 10_000;
+const MAX_SKIPPED_DEPTH: usize = 10_000;
 /// Digits of the largest number.
 const MAX_DIGITS: i64 = 20;
 
@@ -24,22 +24,22 @@ const MAX_DIGITS: i64 = 20;
 /// # Errors
 /// The value is not a valid message of this type.
 pub(crate) fn decode(json: &[u8], message: &MessageDescriptor) -> Result<Vec<u8>, Error> {
-    let mut decoder = Decoder { json, at: 0 };
+    let mut decoder = Decoder { json, offset: 0 };
     let mut out = Vec::with_capacity(json.len());
     decoder
-        .message(message, MAX_MESSAGES, &mut out)
+        .decode_message(message, MAX_MESSAGE_DEPTH, &mut out)
         .map_err(Error::Message)?;
     Ok(out)
 }
 
 struct Decoder<'a> {
     json: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 /// A JSON token. Only its position distinguishes a field name from a string value.
 struct Token<'a> {
-    at: usize,
+    offset: usize,
     raw: &'a [u8],
     kind: TokenKind,
 }
@@ -62,7 +62,7 @@ impl Token<'_> {
 }
 
 impl<'a> Decoder<'a> {
-    fn message(
+    fn decode_message(
         &mut self,
         message: &MessageDescriptor,
         depth: usize,
@@ -71,68 +71,72 @@ impl<'a> Decoder<'a> {
         let Some(depth) = depth.checked_sub(1) else {
             return Err("exceeded max recursion depth".to_owned());
         };
-        let open = self.token()?;
+        let open = self.next_token()?;
         if open.kind != TokenKind::Open(b'{') {
             return Err(self.unexpected_token(&open));
         }
-        let mut seen: Vec<u32> = Vec::new();
-        let mut oneofs: Vec<String> = Vec::new();
+
+        let mut seen_fields: Vec<u32> = Vec::new();
+        let mut seen_oneofs: Vec<String> = Vec::new();
         loop {
-            let name = self.token()?;
+            let name = self.next_token()?;
             let text = match &name.kind {
                 TokenKind::Text(text) => text,
                 TokenKind::Close => return Ok(()),
                 _ => return Err(self.unexpected_token(&name)),
             };
+
             let field = message.get_field_by_json_name(text);
             let Some(field) = field.or_else(|| message.get_field_by_name(text)) else {
-                self.skip()?;
+                self.skip_value()?;
                 continue;
             };
-            if seen.contains(&field.number()) {
-                return Err(self.error_at(name.at, &format!("duplicate field {}", name.text())));
+            if seen_fields.contains(&field.number()) {
+                return Err(self.error_at(name.offset, &format!("duplicate field {}", name.text())));
             }
-            seen.push(field.number());
+            seen_fields.push(field.number());
+
+            // A null leaves the field unset.
             if self.next_is(b'n') {
-                self.token()?;
+                self.next_token()?;
                 continue;
             }
             if field.is_list() {
-                self.list(&field, depth, out)?;
+                self.decode_list(&field, depth, out)?;
                 continue;
             }
             if let Some(oneof) = field.containing_oneof() {
                 let full_name = oneof.full_name().to_owned();
-                if oneofs.contains(&full_name) {
+                if seen_oneofs.contains(&full_name) {
                     let name_text = name.text();
                     let problem =
                         format!("error parsing {name_text}, oneof {full_name} is already set");
-                    return Err(self.error_at(name.at, &problem));
+                    return Err(self.error_at(name.offset, &problem));
                 }
-                oneofs.push(full_name);
+                seen_oneofs.push(full_name);
             }
-            self.value(&field, depth, out)?;
+            self.decode_value(&field, depth, out)?;
         }
     }
 
-    fn list(
+    fn decode_list(
         &mut self,
         field: &FieldDescriptor,
         depth: usize,
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
-        let open = self.token()?;
+        let open = self.next_token()?;
         if open.kind != TokenKind::Open(b'[') {
             return Err(self.unexpected_token(&open));
         }
         while !self.next_is(b']') {
-            self.value(field, depth, out)?;
+            self.decode_value(field, depth, out)?;
         }
-        self.token().map(drop)
+        self.next_token().map(drop)
     }
 
     /// Encodes one value of a field, with its key.
-    fn value(
+    fn decode_value(
         &mut self,
         field: &FieldDescriptor,
         depth: usize,
@@ -141,38 +145,44 @@ impl<'a> Decoder<'a> {
         let number = field.number();
         if let Kind::Message(message) = field.kind() {
             let mut nested = Vec::new();
-            self.message(&message, depth, &mut nested)?;
+            self.decode_message(&message, depth, &mut nested)?;
             encode_bytes(number, &nested, out);
             return Ok(());
         }
-        let token = self.token()?;
-        let varint = |value: Option<u64>, out: &mut Vec<u8>| {
+
+        let token = self.next_token()?;
+        let write_varint = |value: Option<u64>, out: &mut Vec<u8>| {
             let value = value?;
             encode_key(number, WireType::Varint, out);
             encode_varint(value, out);
             Some(())
         };
-        let (kind, taken) = match field.kind() {
+
+        // The name of the type for the error, and `None` if the token is no value of that type.
+        let (kind, encoded) = match field.kind() {
             Kind::Bool => match token.kind {
-                TokenKind::Bool(value) => ("bool", varint(Some(u64::from(value)), out)),
+                TokenKind::Bool(value) => ("bool", write_varint(Some(u64::from(value)), out)),
                 _ => ("bool", None),
             },
             // Negative numbers of 32 bits are ten bytes on the wire as well.
             Kind::Int32 => {
                 let value = parse_integer(&token).and_then(|n| i32::try_from(n).ok());
-                ("int32", varint(value.map(|n| i64::from(n) as u64), out))
+                (
+                    "int32",
+                    write_varint(value.map(|n| i64::from(n) as u64), out),
+                )
             }
             Kind::Int64 => {
                 let value = parse_integer(&token).and_then(|n| i64::try_from(n).ok());
-                ("int64", varint(value.map(|n| n as u64), out))
+                ("int64", write_varint(value.map(|n| n as u64), out))
             }
             Kind::Uint32 => {
                 let value = parse_integer(&token).and_then(|n| u32::try_from(n).ok());
-                ("uint32", varint(value.map(u64::from), out))
+                ("uint32", write_varint(value.map(u64::from), out))
             }
             Kind::Uint64 => {
                 let value = parse_integer(&token).and_then(|n| u64::try_from(n).ok());
-                ("uint64", varint(value, out))
+                ("uint64", write_varint(value, out))
             }
             Kind::String => match &token.kind {
                 TokenKind::Text(text) => {
@@ -183,23 +193,27 @@ impl<'a> Decoder<'a> {
             },
             Kind::Bytes => match &token.kind {
                 TokenKind::Text(text) => {
-                    let bytes = decode_base64(text);
-                    let taken = bytes.map(|bytes| encode_bytes(number, &bytes, out));
-                    ("bytes", taken)
+                    let encoded =
+                        decode_base64(text).map(|bytes| encode_bytes(number, &bytes, out));
+                    ("bytes", encoded)
                 }
                 _ => ("bytes", None),
             },
             Kind::Enum(values) => match &token.kind {
                 TokenKind::Text(name) => {
                     // An unknown enum name is skipped, like an unknown field.
-                    let known = values.get_value_by_name(name);
-                    let value = known.map(|value| i64::from(value.number()) as u64);
-                    varint(value, out);
+                    let value = values
+                        .get_value_by_name(name)
+                        .map(|value| i64::from(value.number()) as u64);
+                    write_varint(value, out);
                     ("enum", Some(()))
                 }
                 TokenKind::Number => {
                     let value = parse_integer(&token).and_then(|n| i32::try_from(n).ok());
-                    ("enum", varint(value.map(|n| i64::from(n) as u64), out))
+                    (
+                        "enum",
+                        write_varint(value.map(|n| i64::from(n) as u64), out),
+                    )
                 }
                 _ => ("enum", None),
             },
@@ -209,39 +223,41 @@ impl<'a> Decoder<'a> {
                 return Err(format!("field {name}: no support for {other:?}"));
             }
         };
-        taken.ok_or_else(|| {
-            let (name, text) = (field.json_name(), token.text());
+
+        encoded.ok_or_else(|| {
+            let name = field.json_name();
+            let text = token.text();
             let problem = format!("invalid value for {kind} field {name}: {text}");
-            self.error_at(token.at, &problem)
+            self.error_at(token.offset, &problem)
         })
     }
 
     /// Skips one value.
-    fn skip(&mut self) -> Result<(), String> {
-        let mut open = 0_usize;
+    fn skip_value(&mut self) -> Result<(), String> {
+        let mut depth = 0_usize;
         loop {
-            match self.token()?.kind {
+            match self.next_token()?.kind {
                 TokenKind::Open(_) => {
-                    open += 1;
-                    if open > MAX_SKIPPED {
+                    depth += 1;
+                    if depth > MAX_SKIPPED_DEPTH {
                         return Err("exceeded max recursion depth".to_owned());
                     }
                 }
-                TokenKind::Close => open = open.saturating_sub(1),
+                TokenKind::Close => depth = depth.saturating_sub(1),
                 TokenKind::End => return Ok(()),
                 _ => {}
             }
-            if open == 0 {
+            if depth == 0 {
                 return Ok(());
             }
         }
     }
 
     /// The next token. Commas and colons are known to be in place, so they are skipped.
-    fn token(&mut self) -> Result<Token<'a>, String> {
+    fn next_token(&mut self) -> Result<Token<'a>, String> {
         self.skip_separators();
-        let at = self.at;
-        let rest = &self.json[at..];
+        let offset = self.offset;
+        let rest = &self.json[offset..];
         let (length, kind) = match rest.first() {
             None => (0, TokenKind::End),
             Some(b'n') => (4, TokenKind::Null),
@@ -250,52 +266,53 @@ impl<'a> Decoder<'a> {
             Some(&open @ (b'{' | b'[')) => (1, TokenKind::Open(open)),
             Some(b'}' | b']') => (1, TokenKind::Close),
             Some(b'"') => {
-                let (text, length) = self.text(rest)?;
+                let (text, length) = self.read_string(rest)?;
                 (length, TokenKind::Text(text))
             }
             Some(_) => (number_length(rest), TokenKind::Number),
         };
         let length = length.min(rest.len());
-        self.at += length;
+        self.offset += length;
         let raw = &rest[..length];
-        Ok(Token { at, raw, kind })
+        Ok(Token { offset, raw, kind })
     }
 
     fn next_is(&mut self, byte: u8) -> bool {
         self.skip_separators();
-        self.json.get(self.at) == Some(&byte)
+        self.json.get(self.offset) == Some(&byte)
     }
 
     fn skip_separators(&mut self) {
-        let rest = &self.json[self.at..];
-        let space = |byte: &u8| matches!(byte, b' ' | b'\t' | b'\r' | b'\n' | b',' | b':');
-        self.at += rest.iter().take_while(|byte| space(byte)).count();
+        let rest = &self.json[self.offset..];
+        let is_separator = |byte: &u8| matches!(byte, b' ' | b'\t' | b'\r' | b'\n' | b',' | b':');
+        self.offset += rest.iter().take_while(|byte| is_separator(byte)).count();
     }
 
     /// The content of a string, and its length including the quotes.
-    fn text(&self, raw: &[u8]) -> Result<(String, usize), String> {
+    fn read_string(&self, raw: &[u8]) -> Result<(String, usize), String> {
         let mut text = Vec::new();
         let mut rest = &raw[1..];
         loop {
             let plain = rest.iter().take_while(|byte| !matches!(byte, b'"' | b'\\'));
-            let (plain, behind) = rest.split_at(plain.count());
+            let (plain, after) = rest.split_at(plain.count());
             text.extend_from_slice(plain);
-            let escaped = match behind {
+            let escaped = match after {
                 [b'"', ..] => {
-                    let length = raw.len() - behind.len() + 1;
+                    let length = raw.len() - after.len() + 1;
                     let text = String::from_utf8(text)
-                        .map_err(|_| self.syntax_error(self.at, "invalid UTF-8 in string"))?;
+                        .map_err(|_| self.syntax_error(self.offset, "invalid UTF-8 in string"))?;
                     return Ok((text, length));
                 }
                 [b'\\', b'u', ..] => {
-                    let (character, length) = self.parse_unicode_escape(behind)?;
+                    let (character, length) = self.parse_unicode_escape(after)?;
                     text.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
-                    rest = &behind[length..];
+                    rest = &after[length..];
                     continue;
                 }
                 [b'\\', escaped, ..] => *escaped,
                 _ => return Err(eof_error()),
             };
+
             text.push(match escaped {
                 b'b' => 0x08,
                 b'f' => 0x0c,
@@ -304,7 +321,7 @@ impl<'a> Decoder<'a> {
                 b't' => b'\t',
                 other => other,
             });
-            rest = &behind[2..];
+            rest = &after[2..];
         }
     }
 
@@ -321,36 +338,40 @@ impl<'a> Decoder<'a> {
             Some(Ok(character)) => Ok((character, character.len_utf16() * 6)),
             _ => {
                 // As in protojson, the second half may extend past the end of the string.
-                let behind = escape[6..].get(..6).ok_or_else(eof_error)?;
-                let behind = String::from_utf8_lossy(behind);
-                let problem = format!("invalid escape code {behind:?} in string");
-                Err(self.syntax_error(self.at, &problem))
+                let after = escape[6..].get(..6).ok_or_else(eof_error)?;
+                let after = String::from_utf8_lossy(after);
+                let problem = format!("invalid escape code {after:?} in string");
+                Err(self.syntax_error(self.offset, &problem))
             }
         }
     }
 
     fn unexpected_token(&self, token: &Token<'_>) -> String {
         let text = token.text();
-        self.syntax_error(token.at, &format!("unexpected token {text}"))
+        self.syntax_error(token.offset, &format!("unexpected token {text}"))
     }
 
-    fn syntax_error(&self, at: usize, problem: &str) -> String {
-        let (line, column) = self.position(at);
+    fn syntax_error(&self, offset: usize, problem: &str) -> String {
+        let (line, column) = self.position(offset);
         format!("syntax error (line {line}:{column}): {problem}")
     }
 
-    fn error_at(&self, at: usize, problem: &str) -> String {
-        let (line, column) = self.position(at);
+    fn error_at(&self, offset: usize, problem: &str) -> String {
+        let (line, column) = self.position(offset);
         format!("(line {line}:{column}): {problem}")
     }
 
     /// Line and column, from 1, in characters.
-    fn position(&self, at: usize) -> (usize, usize) {
-        let before = &self.json[..at];
+    fn position(&self, offset: usize) -> (usize, usize) {
+        let before = &self.json[..offset];
         let line = before.iter().filter(|byte| **byte == b'\n').count();
-        let begin = before.iter().rposition(|byte| *byte == b'\n');
-        let begin = begin.map_or(0, |newline| newline + 1);
-        let column = String::from_utf8_lossy(&before[begin..]).chars().count();
+        let line_start = before
+            .iter()
+            .rposition(|byte| *byte == b'\n')
+            .map_or(0, |newline| newline + 1);
+        let column = String::from_utf8_lossy(&before[line_start..])
+            .chars()
+            .count();
         (line + 1, column + 1)
     }
 }
@@ -380,8 +401,8 @@ fn decode_base64(text: &str) -> Option<Vec<u8>> {
         .with_decode_allow_trailing_bits(true)
         .with_decode_padding_mode(padding);
     // Go's decoder skips line breaks.
-    let lines = text.contains(['\r', '\n']);
-    let text = if lines {
+    let has_line_breaks = text.contains(['\r', '\n']);
+    let text = if has_line_breaks {
         &text.replace(['\r', '\n'], "")
     } else {
         text
@@ -398,10 +419,10 @@ fn parse_integer(token: &Token<'_>) -> Option<i128> {
             if text.trim() != text || !raw.first().is_some_and(begins_number) {
                 return None;
             }
-            let (number, behind) = raw.split_at(number_length(raw));
+            let (number, after) = raw.split_at(number_length(raw));
             // As in protojson, trailing text is ignored if it cannot be part of a number.
-            let part = |byte: &u8| byte.is_ascii_alphanumeric() || b"-+._".contains(byte);
-            let well_formed = is_number(number) && !behind.first().is_some_and(part);
+            let is_number_part = |byte: &u8| byte.is_ascii_alphanumeric() || b"-+._".contains(byte);
+            let well_formed = is_number(number) && !after.first().is_some_and(is_number_part);
             well_formed.then(|| parse_whole_number(number))?
         }
         _ => None,
@@ -413,8 +434,8 @@ fn begins_number(byte: &u8) -> bool {
 }
 
 fn number_length(raw: &[u8]) -> usize {
-    let part = |byte: &&u8| byte.is_ascii_digit() || b"-+.eE".contains(byte);
-    raw.iter().take_while(part).count()
+    let is_number_part = |byte: &&u8| byte.is_ascii_digit() || b"-+.eE".contains(byte);
+    raw.iter().take_while(is_number_part).count()
 }
 
 /// Whether these bytes are a number by JSON's grammar.
@@ -456,14 +477,14 @@ fn parse_whole_number(raw: &[u8]) -> Option<i128> {
         Some((mantissa, exponent)) => (mantissa, exponent.parse::<i32>().ok()?),
         None => (text, 0),
     };
+
     let (int, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    let (int, fraction) = (
-        int.strip_prefix('0').unwrap_or(int),
-        fraction.trim_end_matches('0'),
-    );
+    let int = int.strip_prefix('0').unwrap_or(int);
+    let fraction = fraction.trim_end_matches('0');
     if int.is_empty() && fraction.is_empty() {
         return Some(0);
     }
+
     let exponent = i64::from(exponent);
     let digits = if exponent >= 0 {
         let zeros = exponent - fraction.len() as i64;
@@ -510,17 +531,17 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_known_by_both_names() {
+    fn fields_accept_proto_and_json_names() {
         let request =
-            range(r#"{"key":"Zm9v","rangeEnd":"_w==", "range_endx":[{"a":null}],"limit":"10"}"#);
-        let request = request.unwrap();
+            range(r#"{"key":"Zm9v","rangeEnd":"_w==", "range_endx":[{"a":null}],"limit":"10"}"#)
+                .unwrap();
         assert_eq!(&request.key[..], b"foo");
         assert_eq!(&request.range_end[..], b"\xff");
         assert_eq!(request.limit, 10);
     }
 
     #[test]
-    fn numbers_have_many_forms() {
+    fn integers_accept_protojson_forms() {
         for (json, value) in [
             ("12", 12),
             ("\"12\"", 12),
@@ -539,6 +560,7 @@ mod tests {
             let request = range(&format!("{{\"limit\":{json}}}"));
             assert_eq!(request.unwrap().limit, value, "{json}");
         }
+
         for json in [
             "1.5",
             "\"\"",
@@ -557,17 +579,17 @@ mod tests {
             "\"+1\"",
         ] {
             let error = range(&format!("{{\"limit\":{json}}}")).unwrap_err();
-            let begin = match json {
+            let expected = match json {
                 "{}" => "proto: (line 1:10): invalid value for int64 field limit: {".to_owned(),
                 "[]" => "proto: (line 1:10): invalid value for int64 field limit: [".to_owned(),
                 json => format!("proto: (line 1:10): invalid value for int64 field limit: {json}"),
             };
-            assert_eq!(error, begin, "{json}");
+            assert_eq!(error, expected, "{json}");
         }
     }
 
     #[test]
-    fn base64_has_four_forms() {
+    fn base64_accepts_both_alphabets_and_optional_padding() {
         for (json, bytes) in [
             ("", &b""[..]),
             ("+/8=", b"\xfb\xff"),
@@ -590,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn enums_are_names_or_numbers() {
+    fn enums_accept_names_and_numbers() {
         let request = range(r#"{"sort_order":"DESCEND","sort_target":2}"#).unwrap();
         assert_eq!((request.sort_order, request.sort_target), (2, 2));
         let request = range(r#"{"sort_order":"SIDEWAYS","sort_target":77}"#).unwrap();
@@ -601,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn a_oneof_keeps_its_zero() {
+    fn oneof_keeps_zero_value() {
         let json = r#"{"compare":[{"key":"Zm9v","target":"MOD","mod_revision":"0"}],
             "success":[{"requestPut":{"key":"Zm9v","value":"YmFy","lease":"7"}},{}]}"#;
         let txn: TxnRequest = read("TxnRequest", json).unwrap();
@@ -623,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_of_names_are_read() {
+    fn enum_list_skips_unknown_names() {
         let json = r#"{"create_request":{"filters":["NOPUT","NONE",1]}}"#;
         let request: WatchRequest = read("WatchRequest", json).unwrap();
         let Some(RequestUnion::CreateRequest(create)) = request.request_union else {
@@ -633,7 +655,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_is_said_in_gos_words() {
+    fn invalid_messages_get_go_error_texts() {
         for (json, error) in [
             ("[]", "syntax error (line 1:1): unexpected token ["),
             ("null", "syntax error (line 1:1): unexpected token null"),
@@ -662,11 +684,13 @@ mod tests {
                 "{json}"
             );
         }
+
         let two = r#"{"create_request":{},"cancel_request":{}}"#;
         let error = read::<WatchRequest>("WatchRequest", two).unwrap_err();
         let expected = "proto: (line 1:22): error parsing \"cancel_request\", oneof \
                         etcdserverpb.WatchRequest.request_union is already set";
         assert_eq!(error, expected);
+
         let list = r#"{"compare":{}}"#;
         let error = read::<TxnRequest>("TxnRequest", list).unwrap_err();
         assert_eq!(error, "proto: syntax error (line 1:12): unexpected token {");
@@ -691,12 +715,12 @@ mod tests {
     }
 
     #[test]
-    fn all_requests_have_only_kinds_that_are_read() {
+    fn requests_use_only_supported_field_types() {
         let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap();
         for (path, method) in crate::paths::methods(&pool).unwrap() {
-            let mut left = vec![method.input];
+            let mut pending = vec![method.input];
             let mut seen = Vec::new();
-            while let Some(message) = left.pop() {
+            while let Some(message) = pending.pop() {
                 if seen.contains(&message.full_name().to_owned()) {
                     continue;
                 }
@@ -704,7 +728,7 @@ mod tests {
                 for field in message.fields() {
                     assert!(!field.is_map(), "{path}: {field:?}");
                     match field.kind() {
-                        Kind::Message(message) => left.push(message),
+                        Kind::Message(message) => pending.push(message),
                         Kind::Bool
                         | Kind::Int32
                         | Kind::Int64
@@ -722,7 +746,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_json_is_read_or_refused(json in "[\\[\\]{}:,\"a-zA-Z_0-9.\\- \\\\]{0,60}") {
+        fn arbitrary_json_never_panics(json in "[\\[\\]{}:,\"a-zA-Z_0-9.\\- \\\\]{0,60}") {
             let mut values = crate::values::Values::new(1000);
             values.push(bytes::Bytes::from(json));
             if let Ok(Some(value)) = values.next() {

@@ -10,26 +10,26 @@ use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, ReflectMessage, Value
 pub(crate) struct Encoder {
     pub out: String,
     /// Whether HTML characters are escaped, as Go does in streams.
-    pub html: bool,
+    pub escapes_html: bool,
 }
 
 impl Encoder {
-    pub fn new(html: bool) -> Self {
+    pub fn new(escapes_html: bool) -> Self {
         Self {
             out: String::new(),
-            html,
+            escapes_html,
         }
     }
 
     /// Fields come in the order of their numbers, which is that of the .proto files.
     pub fn message(&mut self, message: &DynamicMessage) {
         self.out.push('{');
-        let mut first = true;
+        let mut is_first = true;
         for field in message.descriptor().fields() {
             if !message.has_field(&field) {
                 continue;
             }
-            if !std::mem::take(&mut first) {
+            if !std::mem::take(&mut is_first) {
                 self.out.push(',');
             }
             self.name(field.name());
@@ -43,8 +43,8 @@ impl Encoder {
 
     fn list(&mut self, field: &FieldDescriptor, values: &[Value]) {
         self.out.push('[');
-        for (at, value) in values.iter().enumerate() {
-            if at > 0 {
+        for (index, value) in values.iter().enumerate() {
+            if index > 0 {
                 self.out.push(',');
             }
             self.value(field, value);
@@ -112,7 +112,7 @@ impl Encoder {
                 '\r' => write!(self.out, "\\r"),
                 '\t' => write!(self.out, "\\t"),
                 '\0'..' ' => write!(self.out, "\\u{:04x}", u32::from(character)),
-                '<' | '>' | '&' | '\u{2028}' | '\u{2029}' if self.html => {
+                '<' | '>' | '&' | '\u{2028}' | '\u{2029}' if self.escapes_html => {
                     write!(self.out, "\\u{:04x}", u32::from(character))
                 }
                 character => {
@@ -137,18 +137,18 @@ mod tests {
 
     use super::*;
 
-    fn write<M: Message>(name: &str, message: &M, html: bool) -> String {
+    fn write<M: Message>(name: &str, message: &M, escapes_html: bool) -> String {
         let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap();
         let descriptor = pool.get_message_by_name(&format!("etcdserverpb.{name}"));
         let bytes = Bytes::from(message.encode_to_vec());
         let message = DynamicMessage::decode(descriptor.unwrap(), bytes).unwrap();
-        let mut encoder = Encoder::new(html);
+        let mut encoder = Encoder::new(escapes_html);
         encoder.message(&message);
         encoder.out
     }
 
     #[test]
-    fn a_range_is_written_as_etcd_does() {
+    fn range_response_matches_etcd() {
         let response = RangeResponse {
             header: Some(ResponseHeader {
                 cluster_id: u64::MAX,
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_enums_are_written_and_zeros_are_not() {
+    fn enums_are_named_and_defaults_omitted() {
         let event = |kind| Event {
             r#type: kind,
             kv: Some(KeyValue::default()),
@@ -190,6 +190,7 @@ mod tests {
             ],
             ..WatchResponse::default()
         };
+
         let events = r#""events":[{"kv":{}},{"type":"DELETE","kv":{}},{"type":9,"kv":{}}]}"#;
         assert_eq!(
             write("WatchResponse", &response, true),
@@ -199,6 +200,7 @@ mod tests {
             write("WatchResponse", &response, false),
             format!("{{\"cancel_reason\":\"a<b\u{2028}\\\"\\u0001\\n\",{events}")
         );
+
         let alarms = AlarmResponse {
             header: None,
             alarms: vec![AlarmMember {
@@ -211,12 +213,12 @@ mod tests {
     }
 
     #[test]
-    fn all_answers_have_only_kinds_that_are_written_in_the_order_of_their_files() {
+    fn responses_use_only_ordered_supported_fields() {
         let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap();
         for (path, method) in crate::paths::methods(&pool).unwrap() {
-            let mut left = vec![method.output];
+            let mut pending = vec![method.output];
             let mut seen = Vec::new();
-            while let Some(message) = left.pop() {
+            while let Some(message) = pending.pop() {
                 if seen.contains(&message.full_name().to_owned()) {
                     continue;
                 }
@@ -227,7 +229,7 @@ mod tests {
                 for field in message.fields() {
                     assert!(!field.is_map(), "{path}: {field:?}");
                     match field.kind() {
-                        Kind::Message(message) => left.push(message),
+                        Kind::Message(message) => pending.push(message),
                         Kind::Float | Kind::Double => panic!("{path}: {field:?}"),
                         _ => {}
                     }

@@ -28,7 +28,7 @@ pub enum Error {
 
 impl Error {
     /// Converts an error from reading a body.
-    pub(crate) fn of_body(error: axum::Error) -> Self {
+    pub(crate) fn from_body_error(error: axum::Error) -> Self {
         match error.into_inner().downcast::<Status>() {
             Ok(status) => Self::Refused(*status),
             Err(_) => Self::Syntax("unexpected EOF".to_owned()),

@@ -126,9 +126,9 @@ impl Gateway {
             .with_state(self)
     }
 
-    /// Serves one request. `drain` means that the body is finite, so the bytes after its first value can be read and
-    /// discarded, as etcd does.
-    pub(crate) async fn call(&self, request: Request, drain: bool) -> Response {
+    /// Serves one request. `should_drain` means that the body is finite, so the bytes after its first value can be
+    /// read and discarded, as etcd does.
+    pub(crate) async fn call(&self, request: Request, should_drain: bool) -> Response {
         let path = request.uri().path();
         let method = match path.strip_prefix("/v3beta/") {
             Some(rest) => self.0.methods.get(format!("/v3/{rest}").as_str()),
@@ -140,22 +140,27 @@ impl Gateway {
         if request.method() != HttpMethod::POST {
             return response::error_response(&Status::unimplemented("Method Not Allowed"));
         }
+
         let (parts, body) = request.into_parts();
-        let mut metadata = match Metadata::of(&parts.headers) {
+        let mut metadata = match Metadata::from_headers(&parts.headers) {
             Ok(metadata) => metadata,
             Err(status) => return response::error_response(&status),
         };
         metadata.forwarded = Forwarded(parts.extensions);
+
         match method.kind {
             Kind::Unary | Kind::ServerStream => {
-                let message = match self.one_message(method, body, drain).await {
+                let message = match self.read_message(method, body, should_drain).await {
                     Ok(message) => message,
                     Err(refused) => return refused,
                 };
                 let request = metadata.request(&method.path, Full::new(add_prefix(&message)));
                 match method.kind {
                     Kind::Unary => self.call_unary(method, request, metadata.deadline).await,
-                    _ => self.stream(method, request, metadata.deadline, None).await,
+                    _ => {
+                        self.call_stream(method, request, metadata.deadline, None)
+                            .await
+                    }
                 }
             }
             Kind::Bidi => {
@@ -163,18 +168,18 @@ impl Gateway {
                 let values = Values::new(self.0.max_json_bytes);
                 let requests = Requests::new(body, values, method.input.clone(), refuse);
                 let request = metadata.request(&method.path, requests);
-                self.stream(method, request, metadata.deadline, Some(refused))
+                self.call_stream(method, request, metadata.deadline, Some(refused))
                     .await
             }
         }
     }
 
     /// Decodes the first value of a body. An empty body is an empty message.
-    async fn one_message(
+    async fn read_message(
         &self,
         method: &Method,
         body: Body,
-        drain: bool,
+        should_drain: bool,
     ) -> Result<Vec<u8>, Response> {
         let mut body = (self.0.wrap_body)(body);
         let mut values = Values::new(self.0.max_json_bytes);
@@ -189,23 +194,30 @@ impl Gateway {
                             values.push(data);
                         }
                     }
-                    Some(Err(error)) => return Err(Error::of_body(error)),
+                    Some(Err(error)) => return Err(Error::from_body_error(error)),
                     None => break values.finish()?,
                 }
             };
-            let mut left = self.0.max_json_bytes;
-            while let Some(Ok(frame)) = if drain { body.frame().await } else { None } {
-                let more = frame.data_ref().map_or(0, |data| data.len());
-                left = match left.checked_sub(more) {
-                    Some(left) => left,
+
+            let mut remaining = self.0.max_json_bytes;
+            while let Some(Ok(frame)) = if should_drain {
+                body.frame().await
+            } else {
+                None
+            } {
+                let length = frame.data_ref().map_or(0, |data| data.len());
+                remaining = match remaining.checked_sub(length) {
+                    Some(remaining) => remaining,
                     None => break,
                 };
             }
+
             match value {
                 Some(value) => decode::decode(&value, &method.input),
                 None => Ok(Vec::new()),
             }
         };
+
         match timeout(self.0.body_timeout, read).await {
             Ok(read) => read.map_err(|error| response::error_response(&error.status())),
             Err(_) => {
@@ -227,8 +239,11 @@ impl Gateway {
         deadline: Option<Duration>,
     ) -> Response {
         let call = async {
-            let mut messages = self.begin(request).await?;
-            let message = messages.next().await.unwrap_or_else(|| Err(no_answer()))?;
+            let mut messages = self.call_services(request).await?;
+            let message = messages
+                .next()
+                .await
+                .unwrap_or_else(|| Err(no_response_status()))?;
             // The status after the message decides whether the call succeeded.
             match messages.next().await {
                 None => Ok(message),
@@ -243,14 +258,14 @@ impl Gateway {
     }
 
     /// Responds once the first message arrives. An earlier failure fails the whole request.
-    async fn stream(
+    async fn call_stream(
         &self,
         method: &Method,
         request: http::Request<Body>,
         deadline: Option<Duration>,
         refused: Option<oneshot::Receiver<Error>>,
     ) -> Response {
-        match with_deadline(deadline, self.begin(request)).await {
+        match with_deadline(deadline, self.call_services(request)).await {
             Ok(messages) => {
                 let stream =
                     StreamedResponse::new(messages, method.output.clone(), refused, deadline);
@@ -261,11 +276,13 @@ impl Gateway {
     }
 
     /// Sends a request to the services and returns the response messages.
-    async fn begin(&self, request: http::Request<Body>) -> Result<Messages, Status> {
+    async fn call_services(&self, request: http::Request<Body>) -> Result<Messages, Status> {
         let services = self.0.services.clone();
-        let response = services.oneshot(request).await;
-        let response = response.unwrap_or_else(|never| match never {});
-        Messages::of(response)
+        let response = services
+            .oneshot(request)
+            .await
+            .unwrap_or_else(|never| match never {});
+        Messages::from_response(response)
     }
 }
 
@@ -284,7 +301,7 @@ async fn with_deadline<T>(
     match deadline {
         None => call.await,
         Some(deadline) => match timeout(deadline, call).await {
-            Ok(answer) => answer,
+            Ok(result) => result,
             Err(_) => Err(deadline_exceeded()),
         },
     }
@@ -295,7 +312,7 @@ fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-fn no_answer() -> Status {
+fn no_response_status() -> Status {
     Status::internal("the call ended without an answer")
 }
 
@@ -312,24 +329,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_body_is_given_up() {
+    async fn slow_body_times_out() {
         let mut gateway = Gateway::new(Router::new(), 1000, |body| body).unwrap();
         let inner = Arc::get_mut(&mut gateway.0).unwrap();
         inner.body_timeout = Duration::from_millis(20);
-        let begun = futures::stream::iter([Ok::<_, std::io::Error>(Bytes::from_static(b"{"))]);
-        let never = futures::StreamExt::chain(begun, futures::stream::pending());
-        let request = Request::post("/v3/kv/range").body(Body::from_stream(never));
-        let (status, said) = text(gateway.call(request.unwrap(), true).await).await;
-        assert_eq!(status, 408, "{said}");
-        assert!(said.contains("was not received within 60 s"), "{said}");
+        let first_chunk =
+            futures::stream::iter([Ok::<_, std::io::Error>(Bytes::from_static(b"{"))]);
+        let endless = futures::StreamExt::chain(first_chunk, futures::stream::pending());
+        let request = Request::post("/v3/kv/range").body(Body::from_stream(endless));
+        let (status, body) = text(gateway.call(request.unwrap(), true).await).await;
+        assert_eq!(status, 408, "{body}");
+        assert!(body.contains("was not received within 60 s"), "{body}");
     }
 
     #[tokio::test]
-    async fn an_answer_may_come_in_any_pieces_and_still_fail() {
-        let answer = async || {
+    async fn error_trailer_after_message_fails_call() {
+        let respond = async || {
+            // A `WatchResponse` with the ID 1, in chunks of two bytes. The status Unavailable follows.
             let message = add_prefix(b"\x10\x01");
-            let pieces = message.chunks(2).map(Bytes::copy_from_slice);
-            let pieces: Vec<_> = pieces
+            let pieces: Vec<_> = message
+                .chunks(2)
+                .map(Bytes::copy_from_slice)
                 .map(|piece| Ok(http_body::Frame::data(piece)))
                 .collect();
             let mut trailers = http::HeaderMap::new();
@@ -341,20 +361,23 @@ mod tests {
             let frames = futures::stream::iter(pieces.into_iter().chain(last));
             Response::new(Body::new(http_body_util::StreamBody::new(frames)))
         };
+
         let services = Router::new()
-            .route("/etcdserverpb.KV/Txn", axum::routing::post(answer))
-            .route("/etcdserverpb.Watch/Watch", axum::routing::post(answer));
+            .route("/etcdserverpb.KV/Txn", axum::routing::post(respond))
+            .route("/etcdserverpb.Watch/Watch", axum::routing::post(respond));
         let gateway = Gateway::new(services, 1000, |body| body).unwrap();
+
         let request = Request::post("/v3/kv/txn").body(Body::empty()).unwrap();
-        let (status, said) = text(gateway.call(request, true).await).await;
+        let (status, body) = text(gateway.call(request, true).await).await;
         assert_eq!(
-            (status, said.as_str()),
+            (status, body.as_str()),
             (503, r#"{"code":14,"message":"no leader"}"#)
         );
+
         let request = Request::post("/v3/watch").body(Body::empty()).unwrap();
-        let (status, said) = text(gateway.call(request, true).await).await;
+        let (status, body) = text(gateway.call(request, true).await).await;
         let lines = "{\"result\":{\"watch_id\":\"1\"}}\n\
                      {\"error\":{\"code\":14,\"message\":\"no leader\"}}\n";
-        assert_eq!((status, said.as_str()), (200, lines));
+        assert_eq!((status, body.as_str()), (200, lines));
     }
 }

@@ -12,11 +12,11 @@ use http_body::Body as HttpBody;
 use tonic::{Code, Status};
 
 /// Length of a gRPC message's prefix: the compression flag and the length.
-const PREFIX: usize = 5;
+const PREFIX_BYTES: usize = 5;
 
 /// A message with its prefix.
 pub(crate) fn add_prefix(message: &[u8]) -> Bytes {
-    let mut frame = BytesMut::with_capacity(PREFIX + message.len());
+    let mut frame = BytesMut::with_capacity(PREFIX_BYTES + message.len());
     frame.put_u8(0);
     // The body limit is far below `u32::MAX`.
     frame.put_u32(message.len() as u32);
@@ -28,13 +28,13 @@ pub(crate) fn add_prefix(message: &[u8]) -> Bytes {
 pub(crate) struct Messages {
     body: Body,
     buffer: BytesMut,
-    ended: bool,
+    has_ended: bool,
 }
 
 impl Messages {
     /// # Errors
     /// When the call failed before any message.
-    pub fn of(response: Response<Body>) -> Result<Self, Status> {
+    pub fn from_response(response: Response<Body>) -> Result<Self, Status> {
         let (parts, body) = response.into_parts();
         if let Some(status) = final_status(&parts.headers) {
             status?;
@@ -42,13 +42,13 @@ impl Messages {
             return Ok(Self {
                 body: Body::empty(),
                 buffer: BytesMut::new(),
-                ended: true,
+                has_ended: true,
             });
         }
         Ok(Self {
             body,
             buffer: BytesMut::new(),
-            ended: false,
+            has_ended: false,
         })
     }
 
@@ -59,10 +59,10 @@ impl Messages {
 
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
-            if let Some(message) = self.take() {
+            if let Some(message) = self.take_message() {
                 return Poll::Ready(Some(Ok(message)));
             }
-            if self.ended {
+            if self.has_ended {
                 return Poll::Ready(None);
             }
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
@@ -71,28 +71,28 @@ impl Messages {
                     Ok(data) => self.buffer.extend_from_slice(&data),
                     Err(frame) => {
                         let trailers = frame.into_trailers().unwrap_or_default();
-                        self.ended = true;
+                        self.has_ended = true;
                         if let Some(Err(status)) = final_status(&trailers) {
                             return Poll::Ready(Some(Err(status)));
                         }
                     }
                 },
                 Some(Err(error)) => {
-                    self.ended = true;
+                    self.has_ended = true;
                     return Poll::Ready(Some(Err(Status::internal(error.to_string()))));
                 }
-                None => self.ended = true,
+                None => self.has_ended = true,
             }
         }
     }
 
-    fn take(&mut self) -> Option<Bytes> {
-        let [_, a, b, c, d] = *self.buffer.first_chunk::<PREFIX>()?;
+    fn take_message(&mut self) -> Option<Bytes> {
+        let [_, a, b, c, d] = *self.buffer.first_chunk::<PREFIX_BYTES>()?;
         let length = u32::from_be_bytes([a, b, c, d]) as usize;
-        if self.buffer.len() - PREFIX < length {
+        if self.buffer.len() - PREFIX_BYTES < length {
             return None;
         }
-        self.buffer.advance(PREFIX);
+        self.buffer.advance(PREFIX_BYTES);
         Some(self.buffer.split_to(length).freeze())
     }
 }

@@ -9,9 +9,9 @@ use http_body::Body as HttpBody;
 use tonic::Status;
 
 /// Headers with this prefix are metadata.
-const METADATA: &str = "grpc-metadata-";
+const METADATA_PREFIX: &str = "grpc-metadata-";
 /// The prefix added to the headers below.
-const PERMANENT: &str = "grpcgateway-";
+const FORWARDED_PREFIX: &str = "grpcgateway-";
 /// Headers that are forwarded under a prefixed name.
 const FORWARDED: &[HeaderName] = &[
     header::ACCEPT,
@@ -58,9 +58,9 @@ pub(crate) struct Metadata {
 impl Metadata {
     /// # Errors
     /// The timeout header is invalid.
-    pub fn of(headers: &HeaderMap) -> Result<Self, Status> {
+    pub fn from_headers(headers: &HeaderMap) -> Result<Self, Status> {
         let deadline = match headers.get(TIMEOUT) {
-            Some(text) => Some(timeout(text)?),
+            Some(text) => Some(parse_timeout(text)?),
             None => None,
         };
         let mut metadata = HeaderMap::new();
@@ -71,10 +71,10 @@ impl Metadata {
             if name == header::AUTHORIZATION {
                 metadata.append(name.clone(), value.clone());
             }
-            let forwarded = match name.as_str().strip_prefix(METADATA) {
+            let forwarded = match name.as_str().strip_prefix(METADATA_PREFIX) {
                 Some(name) if is_reserved(name) => continue,
                 Some(name) => name.parse(),
-                None if FORWARDED.contains(name) => format!("{PERMANENT}{name}").parse(),
+                None if FORWARDED.contains(name) => format!("{FORWARDED_PREFIX}{name}").parse(),
                 None => continue,
             };
             if let Ok(forwarded) = forwarded {
@@ -115,12 +115,12 @@ fn is_reserved(name: &str) -> bool {
 }
 
 /// Parses a gRPC timeout: a number, and one letter for the unit.
-fn timeout(text: &HeaderValue) -> Result<Duration, Status> {
+fn parse_timeout(text: &HeaderValue) -> Result<Duration, Status> {
     let text = text.to_str().unwrap_or_default();
-    let wrong = || Status::invalid_argument(format!("invalid grpc-timeout: {text}"));
-    let (at, unit) = text.char_indices().next_back().ok_or_else(wrong)?;
-    let number: u64 = text[..at].parse().map_err(|_| wrong())?;
-    let seconds = |each: u64| number.checked_mul(each).map(Duration::from_secs);
+    let invalid = || Status::invalid_argument(format!("invalid grpc-timeout: {text}"));
+    let (unit_start, unit) = text.char_indices().next_back().ok_or_else(invalid)?;
+    let number: u64 = text[..unit_start].parse().map_err(|_| invalid())?;
+    let seconds = |unit_seconds: u64| number.checked_mul(unit_seconds).map(Duration::from_secs);
     let duration = match unit {
         'H' => seconds(3600),
         'M' => seconds(60),
@@ -130,26 +130,28 @@ fn timeout(text: &HeaderValue) -> Result<Duration, Status> {
         'n' => Some(Duration::from_nanos(number)),
         _ => None,
     };
-    duration.ok_or_else(wrong)
+    duration.ok_or_else(invalid)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn headers(of: &[(&'static str, &'static str)]) -> HeaderMap {
-        let pairs = of.iter().map(|&(name, value)| {
-            (
-                HeaderName::from_static(name),
-                HeaderValue::from_static(value),
-            )
-        });
-        pairs.collect()
+    fn headers(fields: &[(&'static str, &'static str)]) -> HeaderMap {
+        fields
+            .iter()
+            .map(|&(name, value)| {
+                (
+                    HeaderName::from_static(name),
+                    HeaderValue::from_static(value),
+                )
+            })
+            .collect()
     }
 
     #[test]
-    fn tokens_and_metadata_go_on() {
-        let given = headers(&[
+    fn token_and_metadata_are_forwarded() {
+        let sent = headers(&[
             ("authorization", "abc.1"),
             ("accept", "*/*"),
             ("grpc-metadata-hasleader", "true"),
@@ -158,7 +160,7 @@ mod tests {
             ("x-other", "1"),
             ("transfer-encoding", "chunked"),
         ]);
-        let metadata = Metadata::of(&given).unwrap();
+        let metadata = Metadata::from_headers(&sent).unwrap();
         let request = metadata.request("/a.B/C", Body::empty());
         let headers = request.headers();
         assert_eq!(headers["authorization"], "abc.1");
@@ -171,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_limit_is_read() {
+    fn timeout_header_is_parsed() {
         for (text, expected) in [
             ("1S", Some(Duration::from_secs(1))),
             ("2H", Some(Duration::from_secs(7200))),
@@ -183,8 +185,8 @@ mod tests {
             ("99999999999999999999S", None),
             ("9999999999999999999H", None),
         ] {
-            let read = timeout(&HeaderValue::from_str(text).unwrap());
-            assert_eq!(read.ok(), expected, "{text}");
+            let parsed = parse_timeout(&HeaderValue::from_str(text).unwrap());
+            assert_eq!(parsed.ok(), expected, "{text}");
         }
     }
 }

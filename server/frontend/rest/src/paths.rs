@@ -102,14 +102,16 @@ pub(crate) fn methods(pool: &DescriptorPool) -> Result<HashMap<&'static str, Met
         .flat_map(|service| service.methods())
         .map(|method| (method.full_name().to_owned(), method))
         .collect();
-    let methods = PATHS.iter().map(|&(path, name)| {
-        let method = all.get(name).ok_or(Error::NoMethod(name))?;
-        Ok((path, of(method)))
-    });
-    methods.collect()
+    PATHS
+        .iter()
+        .map(|&(path, name)| {
+            let method = all.get(name).ok_or(Error::NoMethod(name))?;
+            Ok((path, to_method(method)))
+        })
+        .collect()
 }
 
-fn of(method: &MethodDescriptor) -> Method {
+fn to_method(method: &MethodDescriptor) -> Method {
     let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
         (true, _) => Kind::Bidi,
         (false, true) => Kind::ServerStream,
@@ -143,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn each_method_has_a_path_except_the_one_that_etcd_leaves_out() {
+    fn all_methods_but_range_stream_have_paths() {
         let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap();
         let named: Vec<&str> = PATHS.iter().map(|(_, name)| *name).collect();
         let services: Vec<_> = pool.services().collect();

@@ -19,8 +19,8 @@ pub(crate) struct Requests {
     values: Values,
     message: MessageDescriptor,
     /// Gets the error of an invalid value. Nothing after that value is read.
-    refuse: Option<oneshot::Sender<Error>>,
-    ended: bool,
+    error_sender: Option<oneshot::Sender<Error>>,
+    has_ended: bool,
 }
 
 impl Requests {
@@ -28,14 +28,14 @@ impl Requests {
         body: Body,
         values: Values,
         message: MessageDescriptor,
-        refuse: oneshot::Sender<Error>,
+        error_sender: oneshot::Sender<Error>,
     ) -> Self {
         Self {
             body,
             values,
             message,
-            refuse: Some(refuse),
-            ended: false,
+            error_sender: Some(error_sender),
+            has_ended: false,
         }
     }
 
@@ -55,7 +55,7 @@ impl Requests {
                     return Poll::Ready(Err(Error::Syntax("unexpected EOF".to_owned())));
                 }
                 None => {
-                    self.ended = true;
+                    self.has_ended = true;
                     return Poll::Ready(self.values.finish());
                 }
             }
@@ -71,7 +71,7 @@ impl HttpBody for Requests {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        if self.ended {
+        if self.has_ended {
             return Poll::Ready(None);
         }
         let message = match ready!(self.next(cx)) {
@@ -82,10 +82,10 @@ impl HttpBody for Requests {
         match message {
             Ok(message) => Poll::Ready(Some(Ok(Frame::data(add_prefix(&message))))),
             Err(error) => {
-                self.ended = true;
-                if let Some(refuse) = self.refuse.take() {
+                self.has_ended = true;
+                if let Some(error_sender) = self.error_sender.take() {
                     // The send fails only if the call has ended.
-                    let _ = refuse.send(error);
+                    let _ = error_sender.send(error);
                 }
                 Poll::Ready(None)
             }

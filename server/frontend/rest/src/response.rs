@@ -26,7 +26,7 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const METADATA: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 /// The status code of nginx and grpc-gateway for a client that has disconnected.
-const CLIENT_GONE: u16 = 499;
+const CLIENT_CLOSED_REQUEST: u16 = 499;
 
 /// The response of a successful call.
 pub(crate) fn message(descriptor: &MessageDescriptor, message: Bytes) -> Response {
@@ -43,7 +43,7 @@ pub(crate) fn message(descriptor: &MessageDescriptor, message: Bytes) -> Respons
 /// The response of a failed call.
 pub(crate) fn error_response(status: &Status) -> Response {
     let mut encoder = Encoder::new(false);
-    write(&mut encoder, status);
+    write_status(&mut encoder, status);
     let mut response = json(http_code(status.code()), encoder.out);
     add_retry_after(&mut response, status);
     if status.code() == Code::Unauthenticated
@@ -77,7 +77,7 @@ fn json(code: StatusCode, text: String) -> Response {
 }
 
 /// Writes google.rpc.Status as JSON. Only the errors of Cairn's limits have details.
-fn write(encoder: &mut Encoder, status: &Status) {
+fn write_status(encoder: &mut Encoder, status: &Status) {
     encoder.out.push('{');
     encoder.name("code");
     encoder.out += &(status.code() as i32).to_string();
@@ -87,7 +87,10 @@ fn write(encoder: &mut Encoder, status: &Status) {
         encoder.text(status.message());
     }
     let failure = status.get_details_quota_failure();
-    if let Some(violation) = failure.as_ref().and_then(|of| of.violations.first()) {
+    if let Some(violation) = failure
+        .as_ref()
+        .and_then(|failure| failure.violations.first())
+    {
         encoder.out +=
             r#","details":[{"@type":"type.googleapis.com/google.rpc.QuotaFailure","violations":[{"#;
         encoder.name("subject");
@@ -106,11 +109,11 @@ fn write(encoder: &mut Encoder, status: &Status) {
 }
 
 /// The error line that ends a stream.
-fn failed_line(status: &Status) -> Bytes {
+fn error_line(status: &Status) -> Bytes {
     let mut encoder = Encoder::new(true);
     encoder.out.push('{');
     encoder.name("error");
-    write(&mut encoder, status);
+    write_status(&mut encoder, status);
     encoder.out += "}\n";
     Bytes::from(encoder.out)
 }
@@ -119,7 +122,9 @@ fn failed_line(status: &Status) -> Bytes {
 fn http_code(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
-        Code::Cancelled => StatusCode::from_u16(CLIENT_GONE).unwrap_or(StatusCode::REQUEST_TIMEOUT),
+        Code::Cancelled => {
+            StatusCode::from_u16(CLIENT_CLOSED_REQUEST).unwrap_or(StatusCode::REQUEST_TIMEOUT)
+        }
         Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
             StatusCode::BAD_REQUEST
         }
@@ -140,43 +145,43 @@ pub(crate) struct StreamedResponse {
     messages: Messages,
     descriptor: MessageDescriptor,
     /// Receives the error of an invalid request.
-    refused: Option<oneshot::Receiver<Error>>,
+    request_error: Option<oneshot::Receiver<Error>>,
     deadline: Option<Pin<Box<Sleep>>>,
     /// The first line, which was read before the response began.
-    first: Option<Bytes>,
-    ended: bool,
+    first_line: Option<Bytes>,
+    has_ended: bool,
 }
 
 impl StreamedResponse {
     pub fn new(
         messages: Messages,
         descriptor: MessageDescriptor,
-        refused: Option<oneshot::Receiver<Error>>,
+        request_error: Option<oneshot::Receiver<Error>>,
         deadline: Option<Duration>,
     ) -> Self {
         Self {
             messages,
             descriptor,
-            refused,
+            request_error,
             deadline: deadline.map(|deadline| Box::pin(sleep(deadline))),
-            first: None,
-            ended: false,
+            first_line: None,
+            has_ended: false,
         }
     }
 
     /// Waits for the first line, which determines the HTTP status code.
     pub async fn into_response(mut self) -> Response {
-        let first = std::future::poll_fn(|cx| self.poll_line(cx)).await;
-        let mut response = match first {
+        let first_line = std::future::poll_fn(|cx| self.poll_line(cx)).await;
+        let mut response = match first_line {
             Some(Ok(line)) => {
-                self.first = Some(line);
+                self.first_line = Some(line);
                 let mut response = json(StatusCode::OK, String::new());
                 response.headers_mut().insert(METADATA, GRPC);
                 response
             }
             Some(Err(status)) => {
                 let mut response = json(http_code(status.code()), String::new());
-                *response.body_mut() = Body::from(failed_line(&status));
+                *response.body_mut() = Body::from(error_line(&status));
                 add_retry_after(&mut response, &status);
                 return response;
             }
@@ -189,22 +194,22 @@ impl StreamedResponse {
     fn poll_line(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         if let Poll::Ready(line) = self.messages.poll_next(cx) {
             // If an invalid request ended the stream, report that error.
-            let refused = self
-                .refused
+            let request_error = self
+                .request_error
                 .as_mut()
-                .and_then(|refused| refused.try_recv().ok());
-            return Poll::Ready(match (line, refused) {
+                .and_then(|request_error| request_error.try_recv().ok());
+            return Poll::Ready(match (line, request_error) {
                 (Some(message), _) => Some(message.and_then(|message| self.encode_line(message))),
-                (None, Some(error)) => Some(Err(in_stream(&error))),
+                (None, Some(error)) => Some(Err(decode_error_status(&error))),
                 (None, None) => None,
             });
         }
-        if let Some(refused) = &mut self.refused
-            && let Poll::Ready(refused) = Pin::new(refused).poll(cx)
+        if let Some(request_error) = &mut self.request_error
+            && let Poll::Ready(request_error) = Pin::new(request_error).poll(cx)
         {
-            self.refused = None;
-            if let Ok(error) = refused {
-                return Poll::Ready(Some(Err(in_stream(&error))));
+            self.request_error = None;
+            if let Ok(error) = request_error {
+                return Poll::Ready(Some(Err(decode_error_status(&error))));
             }
         }
         if let Some(deadline) = &mut self.deadline
@@ -216,8 +221,8 @@ impl StreamedResponse {
     }
 
     fn encode_line(&self, message: Bytes) -> Result<Bytes, Status> {
-        let message = DynamicMessage::decode(self.descriptor.clone(), message);
-        let message = message.map_err(|error| Status::internal(error.to_string()))?;
+        let message = DynamicMessage::decode(self.descriptor.clone(), message)
+            .map_err(|error| Status::internal(error.to_string()))?;
         let mut encoder = Encoder::new(true);
         encoder.out.push('{');
         encoder.name("result");
@@ -227,7 +232,7 @@ impl StreamedResponse {
     }
 }
 
-fn in_stream(error: &Error) -> Status {
+fn decode_error_status(error: &Error) -> Status {
     let status = error.status();
     let message = format!("Failed to decode request: {}", status.message());
     Status::new(status.code(), message)
@@ -241,18 +246,18 @@ impl HttpBody for StreamedResponse {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        if let Some(first) = self.first.take() {
-            return Poll::Ready(Some(Ok(Frame::data(first))));
+        if let Some(first_line) = self.first_line.take() {
+            return Poll::Ready(Some(Ok(Frame::data(first_line))));
         }
-        if self.ended {
+        if self.has_ended {
             return Poll::Ready(None);
         }
         self.poll_line(cx).map(|line| {
             let line = match line? {
                 Ok(line) => line,
                 Err(status) => {
-                    self.ended = true;
-                    failed_line(&status)
+                    self.has_ended = true;
+                    error_line(&status)
                 }
             };
             Some(Ok(Frame::data(line)))

@@ -10,9 +10,9 @@ pub(crate) enum ScanResult {
     /// The value continues.
     More,
     /// The value ended with this byte.
-    Last,
+    Ended,
     /// The value ended before this byte.
-    Behind,
+    EndedBefore,
 }
 
 /// What a container expects next.
@@ -33,7 +33,7 @@ enum State {
     FirstKey,
     /// After a value.
     Done,
-    Text,
+    InString,
     Escape,
     /// In `\u`, with this many digits to come.
     Hex(u8),
@@ -48,36 +48,36 @@ enum State {
     ExponentSign,
     ExponentDigits,
     /// In a literal, with this many of its letters seen.
-    Word(&'static str, u8),
+    Literal(&'static str, u8),
 }
 
 /// Scans one value, in constant time per byte.
 #[derive(Debug)]
 pub(crate) struct Scanner {
     state: State,
-    within: Vec<Expectation>,
+    containers: Vec<Expectation>,
 }
 
 impl Scanner {
     pub fn new() -> Self {
         Self {
             state: State::Value,
-            within: Vec::new(),
+            containers: Vec::new(),
         }
     }
 
     /// Whether the value has begun: whether there was anything but white space.
     pub fn has_begun(&self) -> bool {
-        self.state != State::Value || !self.within.is_empty()
+        self.state != State::Value || !self.containers.is_empty()
     }
 
     /// Whether the value is complete if the input ends here.
     pub fn may_end(&self) -> bool {
-        let number = matches!(
+        let is_complete = matches!(
             self.state,
             State::Zero | State::Digits | State::Fraction | State::ExponentDigits | State::Done
         );
-        number && self.within.is_empty()
+        is_complete && self.containers.is_empty()
     }
 
     /// Scans a byte.
@@ -89,19 +89,19 @@ impl Scanner {
             State::Value | State::FirstElement | State::Key | State::FirstKey | State::Done
                 if is_space(byte) =>
             {
-                return if self.state == State::Done && self.within.is_empty() {
-                    Ok(ScanResult::Behind)
+                return if self.state == State::Done && self.containers.is_empty() {
+                    Ok(ScanResult::EndedBefore)
                 } else {
                     Ok(ScanResult::More)
                 };
             }
             State::FirstElement if byte == b']' => return self.scan_after_value(byte),
-            State::Value | State::FirstElement => self.begin(byte)?,
+            State::Value | State::FirstElement => self.begin_value(byte)?,
             State::FirstKey if byte == b'}' => {
-                self.now(Expectation::Value);
+                self.expect_next(Expectation::Value);
                 return self.scan_after_value(byte);
             }
-            State::Key | State::FirstKey if byte == b'"' => State::Text,
+            State::Key | State::FirstKey if byte == b'"' => State::InString,
             State::Key | State::FirstKey => {
                 return Err(invalid_character(
                     byte,
@@ -109,26 +109,26 @@ impl Scanner {
                 ));
             }
             State::Done => return self.scan_after_value(byte),
-            State::Text => match byte {
+            State::InString => match byte {
                 b'"' => State::Done,
                 b'\\' => State::Escape,
                 0..0x20 => return Err(invalid_character(byte, "in string literal")),
-                _ => State::Text,
+                _ => State::InString,
             },
             State::Escape => match byte {
-                b'b' | b'f' | b'n' | b'r' | b't' | b'\\' | b'/' | b'"' => State::Text,
+                b'b' | b'f' | b'n' | b'r' | b't' | b'\\' | b'/' | b'"' => State::InString,
                 b'u' => State::Hex(4),
                 _ => return Err(invalid_character(byte, "in string escape code")),
             },
-            State::Hex(left) => match (byte.is_ascii_hexdigit(), left) {
+            State::Hex(remaining) => match (byte.is_ascii_hexdigit(), remaining) {
                 (false, _) => {
                     return Err(invalid_character(
                         byte,
                         "in \\u hexadecimal character escape",
                     ));
                 }
-                (true, 1) => State::Text,
-                (true, left) => State::Hex(left - 1),
+                (true, 1) => State::InString,
+                (true, remaining) => State::Hex(remaining - 1),
             },
             State::Minus => match byte {
                 b'0' => State::Zero,
@@ -160,17 +160,17 @@ impl Scanner {
             }
             State::ExponentDigits if byte.is_ascii_digit() => State::ExponentDigits,
             State::ExponentDigits => return self.scan_after_value(byte),
-            State::Word(word, seen) => {
+            State::Literal(word, seen) => {
                 let expected = word.as_bytes()[usize::from(seen)];
                 if byte != expected {
                     let expected = char::from(expected);
-                    let place = format!("in literal {word} (expecting '{expected}')");
-                    return Err(invalid_character(byte, &place));
+                    let context = format!("in literal {word} (expecting '{expected}')");
+                    return Err(invalid_character(byte, &context));
                 }
                 if usize::from(seen) + 1 == word.len() {
                     State::Done
                 } else {
-                    State::Word(word, seen + 1)
+                    State::Literal(word, seen + 1)
                 }
             }
         };
@@ -178,58 +178,63 @@ impl Scanner {
         Ok(ScanResult::More)
     }
 
-    fn begin(&mut self, byte: u8) -> Result<State, String> {
+    fn begin_value(&mut self, byte: u8) -> Result<State, String> {
         Ok(match byte {
-            b'{' => self.enter(byte, Expectation::Key, State::FirstKey)?,
-            b'[' => self.enter(byte, Expectation::Element, State::FirstElement)?,
-            b'"' => State::Text,
+            b'{' => self.enter_container(byte, Expectation::Key, State::FirstKey)?,
+            b'[' => self.enter_container(byte, Expectation::Element, State::FirstElement)?,
+            b'"' => State::InString,
             b'-' => State::Minus,
             b'0' => State::Zero,
             b'1'..=b'9' => State::Digits,
-            b't' => State::Word("true", 1),
-            b'f' => State::Word("false", 1),
-            b'n' => State::Word("null", 1),
+            b't' => State::Literal("true", 1),
+            b'f' => State::Literal("false", 1),
+            b'n' => State::Literal("null", 1),
             _ => return Err(invalid_character(byte, "looking for beginning of value")),
         })
     }
 
-    fn enter(&mut self, byte: u8, within: Expectation, next: State) -> Result<State, String> {
-        if self.within.len() == MAX_DEPTH {
+    fn enter_container(
+        &mut self,
+        byte: u8,
+        expectation: Expectation,
+        next: State,
+    ) -> Result<State, String> {
+        if self.containers.len() == MAX_DEPTH {
             return Err(invalid_character(byte, "exceeded max depth"));
         }
-        self.within.push(within);
+        self.containers.push(expectation);
         Ok(next)
     }
 
     /// Sets what the innermost container expects next.
-    fn now(&mut self, within: Expectation) {
-        if let Some(last) = self.within.last_mut() {
-            *last = within;
+    fn expect_next(&mut self, expectation: Expectation) {
+        if let Some(last) = self.containers.last_mut() {
+            *last = expectation;
         }
     }
 
     /// Scans a byte after a value.
     fn scan_after_value(&mut self, byte: u8) -> Result<ScanResult, String> {
         self.state = State::Done;
-        if is_space(byte) && !self.within.is_empty() {
+        if is_space(byte) && !self.containers.is_empty() {
             return Ok(ScanResult::More);
         }
-        match (self.within.last(), byte) {
-            (None, _) => return Ok(ScanResult::Behind),
+        match (self.containers.last(), byte) {
+            (None, _) => return Ok(ScanResult::EndedBefore),
             (Some(Expectation::Key), b':') => {
-                self.now(Expectation::Value);
+                self.expect_next(Expectation::Value);
                 self.state = State::Value;
             }
             (Some(Expectation::Key), _) => return Err(invalid_character(byte, "after object key")),
             (Some(Expectation::Value), b',') => {
-                self.now(Expectation::Key);
+                self.expect_next(Expectation::Key);
                 self.state = State::Key;
             }
             (Some(Expectation::Element), b',') => self.state = State::Value,
             (Some(Expectation::Value), b'}') | (Some(Expectation::Element), b']') => {
-                self.within.pop();
-                if self.within.is_empty() {
-                    return Ok(ScanResult::Last);
+                self.containers.pop();
+                if self.containers.is_empty() {
+                    return Ok(ScanResult::Ended);
                 }
             }
             (Some(Expectation::Value), _) => {
@@ -247,8 +252,8 @@ fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r' | b'\n')
 }
 
-fn invalid_character(byte: u8, place: &str) -> String {
-    format!("invalid character '{}' {place}", quote_byte(byte))
+fn invalid_character(byte: u8, context: &str) -> String {
+    format!("invalid character '{}' {context}", quote_byte(byte))
 }
 
 /// A byte as Go's strconv.Quote writes the character of that number.
@@ -275,13 +280,13 @@ mod tests {
     use super::*;
 
     /// The input that remains after the first value, or the error.
-    fn first(text: &[u8]) -> Result<&[u8], String> {
+    fn after_first_value(text: &[u8]) -> Result<&[u8], String> {
         let mut scanner = Scanner::new();
-        for (at, &byte) in text.iter().enumerate() {
+        for (index, &byte) in text.iter().enumerate() {
             match scanner.feed(byte)? {
                 ScanResult::More => {}
-                ScanResult::Last => return Ok(&text[at + 1..]),
-                ScanResult::Behind => return Ok(&text[at..]),
+                ScanResult::Ended => return Ok(&text[index + 1..]),
+                ScanResult::EndedBefore => return Ok(&text[index..]),
             }
         }
         if scanner.may_end() {
@@ -292,8 +297,8 @@ mod tests {
     }
 
     #[test]
-    fn a_value_ends_where_it_ends() {
-        for (text, left) in [
+    fn scanner_finds_end_of_first_value() {
+        for (text, remaining) in [
             ("{}{}", "{}"),
             (r#" {"a":[1,{"b":"]}\""}],"c":null} x"#, " x"),
             ("12 3", " 3"),
@@ -304,13 +309,17 @@ mod tests {
             ("[ 1 , 2 ]", ""),
             ("0", ""),
         ] {
-            assert_eq!(first(text.as_bytes()), Ok(left.as_bytes()), "{text}");
+            assert_eq!(
+                after_first_value(text.as_bytes()),
+                Ok(remaining.as_bytes()),
+                "{text}"
+            );
         }
     }
 
     #[test]
-    fn what_is_wrong_is_said_in_gos_words() {
-        for (text, said) in [
+    fn syntax_errors_have_go_texts() {
+        for (text, message) in [
             ("x", "invalid character 'x' looking for beginning of value"),
             (
                 "{a",
@@ -358,7 +367,11 @@ mod tests {
             ),
             ("é", "invalid character 'Ã' looking for beginning of value"),
         ] {
-            assert_eq!(first(text.as_bytes()), Err(said.to_owned()), "{text}");
+            assert_eq!(
+                after_first_value(text.as_bytes()),
+                Err(message.to_owned()),
+                "{text}"
+            );
         }
     }
 
@@ -366,25 +379,25 @@ mod tests {
     fn depth_is_bounded() {
         let deep = vec![b'['; MAX_DEPTH + 1];
         assert_eq!(
-            first(&deep),
+            after_first_value(&deep),
             Err("invalid character '[' exceeded max depth".to_owned())
         );
     }
 
     proptest::proptest! {
         #[test]
-        fn it_takes_what_a_json_library_takes(text in "[\\[\\]{}:,\" 0-9.eE+\\-a-z\\\\]{0,24}") {
-            let whole = first(text.as_bytes()).is_ok_and(|left| {
-                left.iter().all(|byte| is_space(*byte))
+        fn scanner_agrees_with_serde_json(text in "[\\[\\]{}:,\" 0-9.eE+\\-a-z\\\\]{0,24}") {
+            let is_accepted = after_first_value(text.as_bytes()).is_ok_and(|remaining| {
+                remaining.iter().all(|byte| is_space(*byte))
             });
-            let taken = serde_json::from_str::<serde_json::Value>(&text);
+            let parsed = serde_json::from_str::<serde_json::Value>(&text);
             // serde_json alone refuses numbers that no f64 can hold, and lone surrogates.
-            let out_of_range = taken.as_ref().is_err_and(|error| {
-                let said = error.to_string();
-                said.contains("out of range") || said.contains("surrogate")
-                    || said.contains("unexpected end of hex escape")
+            let out_of_range = parsed.as_ref().is_err_and(|error| {
+                let message = error.to_string();
+                message.contains("out of range") || message.contains("surrogate")
+                    || message.contains("unexpected end of hex escape")
             });
-            proptest::prop_assert!(out_of_range || taken.is_ok() == whole, "{text}");
+            proptest::prop_assert!(out_of_range || parsed.is_ok() == is_accepted, "{text}");
         }
     }
 }

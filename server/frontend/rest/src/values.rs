@@ -27,8 +27,8 @@ impl Values {
     }
 
     /// Adds a chunk of the body.
-    pub fn push(&mut self, piece: Bytes) {
-        self.buffer.extend_from_slice(&piece);
+    pub fn push(&mut self, chunk: Bytes) {
+        self.buffer.extend_from_slice(&chunk);
     }
 
     /// The next complete value, without surrounding white space.
@@ -44,11 +44,11 @@ impl Values {
                 self.buffer.advance(1);
                 continue;
             }
-            let fed = self.scanner.feed(byte).map_err(Error::Syntax)?;
-            match fed {
+            let result = self.scanner.feed(byte).map_err(Error::Syntax)?;
+            match result {
                 ScanResult::More => self.scanned += 1,
-                ScanResult::Last => return Ok(Some(self.take(self.scanned + 1))),
-                ScanResult::Behind => return Ok(Some(self.take(self.scanned))),
+                ScanResult::Ended => return Ok(Some(self.take(self.scanned + 1))),
+                ScanResult::EndedBefore => return Ok(Some(self.take(self.scanned))),
             }
         }
         if self.buffer.len() > self.limit {
@@ -84,11 +84,11 @@ impl Values {
 mod tests {
     use super::*;
 
-    fn all(text: &str, step: usize) -> Vec<String> {
+    fn split_values(text: &str, chunk_size: usize) -> Vec<String> {
         let mut values = Values::new(100);
         let mut found = Vec::new();
-        for piece in text.as_bytes().chunks(step) {
-            values.push(Bytes::copy_from_slice(piece));
+        for chunk in text.as_bytes().chunks(chunk_size) {
+            values.push(Bytes::copy_from_slice(chunk));
             while let Some(value) = values.next().unwrap() {
                 found.push(String::from_utf8(value.to_vec()).unwrap());
             }
@@ -99,17 +99,17 @@ mod tests {
     }
 
     #[test]
-    fn values_are_found_in_any_pieces() {
-        for step in 1..20 {
-            let found = all("  {\"a\":1}\n{}[1]12 true \"x\"7", step);
+    fn values_are_split_at_any_chunk_size() {
+        for chunk_size in 1..20 {
+            let found = split_values("  {\"a\":1}\n{}[1]12 true \"x\"7", chunk_size);
             let expected = ["{\"a\":1}", "{}", "[1]", "12", "true", "\"x\"", "7"];
-            assert_eq!(found, expected, "{step}");
+            assert_eq!(found, expected, "{chunk_size}");
         }
-        assert!(all(" \n", 1).is_empty());
+        assert!(split_values(" \n", 1).is_empty());
     }
 
     #[test]
-    fn space_takes_no_room_and_a_value_has_its_bound() {
+    fn size_limit_ignores_leading_whitespace() {
         let mut values = Values::new(100);
         for _ in 0..1000 {
             values.push(Bytes::from_static(b"   "));

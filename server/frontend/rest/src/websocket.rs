@@ -26,16 +26,18 @@ const BEARER: &str = "Bearer";
 /// The cookie that may hold the token.
 const TOKEN_COOKIE: &str = "token";
 /// Client messages buffered for the call. When the buffer is full, the client gets backpressure.
-const WAITING_MESSAGES: usize = 1;
+const BUFFERED_MESSAGES: usize = 1;
 
 /// Whether a request asks for a websocket.
 pub(crate) fn is_requested(request: &Request) -> bool {
     let has = |name, word: &str| {
-        let values = request.headers().get_all(name).iter();
-        let mut words = values
+        request
+            .headers()
+            .get_all(name)
+            .iter()
             .filter_map(|value| value.to_str().ok())
-            .flat_map(|value| value.split(','));
-        words.any(|value| value.trim().eq_ignore_ascii_case(word))
+            .flat_map(|value| value.split(','))
+            .any(|value| value.trim().eq_ignore_ascii_case(word))
     };
     has(header::CONNECTION, "upgrade") && has(header::UPGRADE, "websocket")
 }
@@ -52,23 +54,23 @@ pub(crate) async fn serve(gateway: Gateway, request: Request) -> Response {
     *call.uri_mut() = parts.uri;
     *call.headers_mut() = headers(&parts.headers);
     *call.extensions_mut() = parts.extensions;
-    let longest = gateway.0.max_json_bytes;
+    let max_bytes = gateway.0.max_json_bytes;
     upgrade
         .protocols([BEARER])
-        .max_message_size(longest)
-        .max_frame_size(longest)
+        .max_message_size(max_bytes)
+        .max_frame_size(max_bytes)
         .on_upgrade(move |socket| proxy(gateway, call, socket))
 }
 
 /// The headers that are forwarded to the call.
-fn headers(given: &HeaderMap) -> HeaderMap {
+fn headers(request_headers: &HeaderMap) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for name in [header::ORIGIN, header::REFERER] {
-        if let Some(value) = given.get(&name) {
+        if let Some(value) = request_headers.get(&name) {
             headers.insert(name, value.clone());
         }
     }
-    let token = cookie_token(given).or_else(|| protocol_token(given));
+    let token = cookie_token(request_headers).or_else(|| protocol_token(request_headers));
     let token = token.and_then(|token| HeaderValue::from_str(&format!("{BEARER} {token}")).ok());
     if let Some(token) = token {
         headers.insert(header::AUTHORIZATION, token);
@@ -77,26 +79,30 @@ fn headers(given: &HeaderMap) -> HeaderMap {
 }
 
 /// The token in `Sec-WebSocket-Protocol: Bearer, token`.
-fn protocol_token(given: &HeaderMap) -> Option<String> {
-    let protocols = given.get(header::SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?;
+fn protocol_token(request_headers: &HeaderMap) -> Option<String> {
+    let protocols = request_headers
+        .get(header::SEC_WEBSOCKET_PROTOCOL)?
+        .to_str()
+        .ok()?;
     let (_, token) = protocols.split_once("Bearer,")?;
     Some(token.trim().to_owned())
 }
 
-fn cookie_token(given: &HeaderMap) -> Option<String> {
-    let cookies = given.get_all(header::COOKIE).iter();
-    let mut pairs = cookies
+fn cookie_token(request_headers: &HeaderMap) -> Option<String> {
+    let token = request_headers
+        .get_all(header::COOKIE)
+        .iter()
         .filter_map(|cookies| cookies.to_str().ok())
         .flat_map(|cookies| cookies.split(';'))
-        .filter_map(|cookie| cookie.trim().split_once('='));
-    let token = pairs.find(|(name, _)| *name == TOKEN_COOKIE);
+        .filter_map(|cookie| cookie.trim().split_once('='))
+        .find(|(name, _)| *name == TOKEN_COOKIE);
     token.map(|(_, value)| value.to_owned())
 }
 
 /// Joins a socket and a call until either ends.
 async fn proxy(gateway: Gateway, call: Request<()>, socket: WebSocket) {
     let (mut to_client, from_client) = socket.split();
-    let (lines, body) = mpsc::channel(WAITING_MESSAGES);
+    let (lines, body) = mpsc::channel(BUFFERED_MESSAGES);
     let body = Body::from_stream(ReceiverStream::new(body).map(Ok::<_, std::io::Error>));
     tokio::select! {
         () = read(from_client, lines) => {}
@@ -164,16 +170,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_comes_in_a_protocol_or_a_cookie() {
-        let mut given = HeaderMap::new();
-        assert!(headers(&given).is_empty());
+    fn token_is_read_from_protocol_or_cookie() {
+        let mut request_headers = HeaderMap::new();
+        assert!(headers(&request_headers).is_empty());
         let protocols = HeaderValue::from_static("Bearer, abc.1");
-        given.insert(header::SEC_WEBSOCKET_PROTOCOL, protocols);
-        given.insert(header::ORIGIN, HeaderValue::from_static("http://a"));
-        assert_eq!(headers(&given)["authorization"], "Bearer abc.1");
-        assert_eq!(headers(&given)["origin"], "http://a");
+        request_headers.insert(header::SEC_WEBSOCKET_PROTOCOL, protocols);
+        request_headers.insert(header::ORIGIN, HeaderValue::from_static("http://a"));
+        assert_eq!(headers(&request_headers)["authorization"], "Bearer abc.1");
+        assert_eq!(headers(&request_headers)["origin"], "http://a");
         let cookies = HeaderValue::from_static("a=b; token=def.2; c=d");
-        given.insert(header::COOKIE, cookies);
-        assert_eq!(headers(&given)["authorization"], "Bearer def.2");
+        request_headers.insert(header::COOKIE, cookies);
+        assert_eq!(headers(&request_headers)["authorization"], "Bearer def.2");
     }
 }

@@ -32,8 +32,8 @@ use crate::{
 
 /// The HTTP library's URIs cannot express all member URLs: unix socket paths, IPv6 zones, non-ASCII letters. Such a
 /// host is encoded in hexadecimal, followed by one of these suffixes.
-const SOCKET: &str = ".unix-socket";
-const HOST: &str = ".host";
+const SOCKET_SUFFIX: &str = ".unix-socket";
+const HOST_SUFFIX: &str = ".host";
 /// The host name that is sent to a server on a unix socket.
 const LOCAL: &str = "localhost";
 
@@ -47,10 +47,14 @@ pub fn request_uri(url: &Url, path: &str) -> Result<Uri, InvalidUri> {
         _ => "http",
     };
     let authority = match (url.socket_path(), url.host_str()) {
-        (Some(socket), _) => format!("{}{SOCKET}", hex::encode(socket)),
+        (Some(socket), _) => format!("{}{SOCKET_SUFFIX}", hex::encode(socket)),
         (None, Some(host)) if !is_plain(host) => {
             let port = url.port().map(|port| format!(":{port}"));
-            format!("{}{HOST}{}", hex::encode(host), port.unwrap_or_default())
+            format!(
+                "{}{HOST_SUFFIX}{}",
+                hex::encode(host),
+                port.unwrap_or_default()
+            )
         }
         _ => url.authority().trim_end_matches(':').to_owned(),
     };
@@ -58,24 +62,25 @@ pub fn request_uri(url: &Url, path: &str) -> Result<Uri, InvalidUri> {
 }
 
 fn is_plain(host: &str) -> bool {
-    let is_good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':');
-    host.chars().all(is_good)
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':');
+    host.chars().all(is_allowed)
 }
 
 /// Decodes the socket path or host that [`request_uri`] encoded.
-fn decode<'a>(host: &'a str, ending: &str) -> Option<String> {
-    let digits: &'a str = host.strip_suffix(ending)?;
+fn decode<'a>(host: &'a str, suffix: &str) -> Option<String> {
+    let digits: &'a str = host.strip_suffix(suffix)?;
     String::from_utf8(hex::decode(digits).ok()?).ok()
 }
 
 /// The TLS server name for a URI of [`request_uri`]. An IPv6 zone is omitted, because it is local to this machine.
 pub fn server_name(uri: &Uri) -> String {
     let host = uri.host().unwrap_or_default();
-    if let Some(socket) = decode(host, SOCKET) {
+    if let Some(socket) = decode(host, SOCKET_SUFFIX) {
         let name = socket.split([':', '/']).next().unwrap_or_default();
         return if name.is_empty() { LOCAL } else { name }.to_owned();
     }
-    let host = decode(host, HOST).unwrap_or_else(|| host.trim_matches(['[', ']']).to_owned());
+    let host =
+        decode(host, HOST_SUFFIX).unwrap_or_else(|| host.trim_matches(['[', ']']).to_owned());
     match host.split_once('%') {
         Some((address, _)) => address.to_owned(),
         None => idna::domain_to_ascii(&host).unwrap_or(host),
@@ -85,7 +90,7 @@ pub fn server_name(uri: &Uri) -> String {
 /// Sets the `Host` header if the URI's host is encoded.
 pub fn name_host(uri: &Uri, headers: &mut HeaderMap) {
     let host = uri.host().unwrap_or_default();
-    if !host.ends_with(SOCKET) && !host.ends_with(HOST) {
+    if !host.ends_with(SOCKET_SUFFIX) && !host.ends_with(HOST_SUFFIX) {
         return;
     }
     let name = server_name(uri);
@@ -109,26 +114,33 @@ pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
-    let missing = || {
+    let no_such_host = || {
         io::Error::new(
             io::ErrorKind::NotFound,
             format!("lookup {host}: no such host"),
         )
     };
-    let last = host.trim_end_matches('.').rsplit('.').next();
-    let last = last.unwrap_or_default();
-    let hex = last.strip_prefix("0x").or_else(|| last.strip_prefix("0X"));
+
+    let last_label = host
+        .trim_end_matches('.')
+        .rsplit('.')
+        .next()
+        .unwrap_or_default();
+    let hex = last_label
+        .strip_prefix("0x")
+        .or_else(|| last_label.strip_prefix("0X"));
     let is_number = match hex {
         Some(digits) => digits.bytes().all(|digit| digit.is_ascii_hexdigit()),
-        None => last.bytes().all(|digit| digit.is_ascii_digit()),
+        None => last_label.bytes().all(|digit| digit.is_ascii_digit()),
     };
     if is_number {
-        return Err(missing());
+        return Err(no_such_host());
     }
+
     let ascii = if host.is_ascii() {
         host.to_owned()
     } else {
-        idna::domain_to_ascii(host).map_err(|_| missing())?
+        idna::domain_to_ascii(host).map_err(|_| no_such_host())?
     };
     let found = lookup_host((ascii.as_str(), port)).await;
     // The hosts file has no names with a trailing dot.
@@ -189,8 +201,11 @@ impl Connector {
                 (proxy, opened.map(Stream::Tcp))
             }
             Route::Forward(proxy) => {
-                let connected = self.http.call(proxy.uri.clone()).await;
-                let connected = connected.map(|stream| Stream::Proxy(stream.into_inner()));
+                let connected = self
+                    .http
+                    .call(proxy.uri.clone())
+                    .await
+                    .map(|stream| Stream::Proxy(stream.into_inner()));
                 (proxy, connected.map_err(Into::into))
             }
         };
@@ -232,7 +247,7 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        if let Some(path) = uri.host().and_then(|host| decode(host, SOCKET)) {
+        if let Some(path) = uri.host().and_then(|host| decode(host, SOCKET_SUFFIX)) {
             let limit = self.timeout;
             return Box::pin(async move {
                 let failed = |error| io::Error::other(format!("dial unix {path}: {error}"));
@@ -263,7 +278,7 @@ impl Service<Name> for Resolver {
     fn call(&mut self, name: Name) -> Self::Future {
         Box::pin(async move {
             let name = name.as_str();
-            let host = decode(name, HOST).unwrap_or_else(|| name.to_owned());
+            let host = decode(name, HOST_SUFFIX).unwrap_or_else(|| name.to_owned());
             // For port 0 the connector uses the scheme's default port.
             Ok(resolve(&host, 0).await?.into_iter())
         })
@@ -292,7 +307,7 @@ impl Connection for Stream {
 }
 
 /// Delegates a method to the inner stream.
-macro_rules! within {
+macro_rules! delegate {
     ($self:ident.$method:ident($($argument:expr),*)) => {
         match $self.get_mut() {
             Self::Tcp(stream) | Self::Proxy(stream) => Pin::new(stream).$method($($argument),*),
@@ -307,7 +322,7 @@ impl AsyncRead for Stream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        within!(self.poll_read(context, buffer))
+        delegate!(self.poll_read(context, buffer))
     }
 }
 
@@ -317,7 +332,7 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        within!(self.poll_write(context, bytes))
+        delegate!(self.poll_write(context, bytes))
     }
 
     fn poll_write_vectored(
@@ -325,7 +340,7 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        within!(self.poll_write_vectored(context, pieces))
+        delegate!(self.poll_write_vectored(context, pieces))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -333,11 +348,11 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        within!(self.poll_flush(context))
+        delegate!(self.poll_flush(context))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        within!(self.poll_shutdown(context))
+        delegate!(self.poll_shutdown(context))
     }
 }
 
@@ -355,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_go_where_urls_lead() {
+    fn urls_map_to_uri_server_name_and_host() {
         for (url, expected) in [
             ("http://a:1", "http://a:1/raft"),
             ("https://[::1]:2380?x=1", "https://[::1]:2380/raft?x=1"),
@@ -363,6 +378,8 @@ mod tests {
         ] {
             assert_eq!(uri(url), expected, "{url}");
         }
+
+        // The URL, its TLS server name, and its `Host` header if that must be set.
         for (url, name, host) in [
             ("http://a:1", "a", None),
             ("https://[::1]:2380", "::1", None),
@@ -379,7 +396,8 @@ mod tests {
             ("unixs://member:2380", "member", Some("member")),
             ("unix:///run/a b", "localhost", Some("localhost")),
         ] {
-            let (uri, mut headers) = (uri(url), HeaderMap::new());
+            let uri = uri(url);
+            let mut headers = HeaderMap::new();
             assert_eq!(server_name(&uri), name, "{url}");
             name_host(&uri, &mut headers);
             let found = headers.get(header::HOST).map(|host| host.to_str().unwrap());
@@ -389,10 +407,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn hosts_are_found_by_gos_rules() {
-        let own = SocketAddr::from(([127, 0, 0, 1], 5));
+    async fn hosts_resolve_by_go_rules() {
+        let loopback = SocketAddr::from(([127, 0, 0, 1], 5));
         for host in ["127.0.0.1", "localhost", "localhost."] {
-            assert!(resolve(host, 5).await.unwrap().contains(&own), "{host}");
+            assert!(
+                resolve(host, 5).await.unwrap().contains(&loopback),
+                "{host}"
+            );
         }
         for host in [
             "127.1",
@@ -410,7 +431,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_are_made_over_tcp_and_sockets() {
+    async fn connects_over_tcp_and_unix_sockets() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a b");
         let unix = UnixListener::bind(&path).unwrap();
@@ -421,12 +442,13 @@ mod tests {
             local: None,
             write_timeout: None,
         });
+
         let mut connect = async |url: String| {
-            let stream = connector.call(uri(&url)).await;
-            let mut stream = stream.unwrap().into_inner();
+            let mut stream = connector.call(uri(&url)).await.unwrap().into_inner();
             stream.write_all(b"x").await.unwrap();
             stream
         };
+
         let mut byte = [0];
         let _over_tcp = connect(format!("http://localhost:{port}")).await;
         tcp.accept()
@@ -445,11 +467,13 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(byte, *b"x");
+
         drop(unix);
         let error = connector
             .call(uri(&format!("unix:{}", path.display())))
-            .await;
-        let error = error.unwrap_err().to_string();
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(
             error.starts_with("dial unix ") && error.contains("refused"),
             "{error}"

@@ -52,9 +52,10 @@ impl Proxies {
     /// Reads variables by `get`. A name in upper case wins over the one in lower case.
     pub fn from_variables(get: impl Fn(&str) -> Option<String>) -> Self {
         let get = |name: &str| {
-            let values = [get(name), get(&name.to_lowercase())];
-            let mut values = values.into_iter().flatten();
-            values.find(|value| !value.trim().is_empty())
+            [get(name), get(&name.to_lowercase())]
+                .into_iter()
+                .flatten()
+                .find(|value| !value.trim().is_empty())
         };
         let proxy = |variable| get(variable).map(|text| Proxy::parse(variable, text.trim()));
         let exceptions = get("NO_PROXY").unwrap_or_default().to_lowercase();
@@ -95,15 +96,16 @@ impl Proxies {
             return Ok(Route::Direct);
         };
 
-        let (host, port) = (server_name(uri).to_lowercase(), port_of(uri));
+        let host = server_name(uri).to_lowercase();
+        let port = port_of(uri);
         let host = host.trim_end_matches('.');
         let is_loopback =
-            host == "localhost" || address_of(host).is_some_and(|ip| ip.is_loopback());
+            host == "localhost" || parse_address(host).is_some_and(|ip| ip.is_loopback());
         if is_loopback
             || self
                 .exceptions
                 .iter()
-                .any(|entry| covers(entry, host, port))
+                .any(|entry| matches_exception(entry, host, port))
         {
             return Ok(Route::Direct);
         }
@@ -117,8 +119,9 @@ impl Proxy {
         let parse = || {
             let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
             let (user, host) = rest.rsplit_once('@').unwrap_or(("", rest));
-            let url = Url::parse(&format!("{scheme}://{host}")).ok();
-            let url = url.filter(|url| url.scheme() == "http" && url.host_str().is_some())?;
+            let url = Url::parse(&format!("{scheme}://{host}"))
+                .ok()
+                .filter(|url| url.scheme() == "http" && url.host_str().is_some())?;
             let authorization = match user {
                 "" => None,
                 user => Some(basic_authorization(user)?),
@@ -162,31 +165,34 @@ pub(crate) fn destination(uri: &Uri) -> String {
     }
 }
 
-fn address_of(host: &str) -> Option<IpAddr> {
+fn parse_address(host: &str) -> Option<IpAddr> {
     let address: IpAddr = host.trim_matches(['[', ']']).parse().ok()?;
     Some(address.to_canonical())
 }
 
 /// Whether an entry of `NO_PROXY` covers a host. Names are not resolved for this.
-fn covers(entry: &str, host: &str, port: u16) -> bool {
+fn matches_exception(entry: &str, host: &str, port: u16) -> bool {
     if entry == "*" {
         return true;
     }
     if let Ok(network) = entry.parse::<IpNet>() {
-        return address_of(host).is_some_and(|address| network.contains(&address));
+        return parse_address(host).is_some_and(|address| network.contains(&address));
     }
     let name = match split_host_port(entry) {
-        Some((name, only)) if only.parse() == Ok(port) => name,
+        Some((name, entry_port)) if entry_port.parse() == Ok(port) => name,
         Some(_) => return false,
         None => entry,
     };
-    if let Some(address) = address_of(host) {
-        return address_of(name) == Some(address);
+    if let Some(address) = parse_address(host) {
+        return parse_address(name) == Some(address);
     }
     // `example.com` covers itself and its subdomains; `.example.com` and `*.example.com` cover only those.
     let name = name.trim_start_matches('*').trim_end_matches('.');
-    let before = host.strip_suffix(name).filter(|_| !name.is_empty());
-    before.is_some_and(|before| before.is_empty() || before.ends_with('.') || name.starts_with('.'))
+    host.strip_suffix(name)
+        .filter(|_| !name.is_empty())
+        .is_some_and(|subdomain| {
+            subdomain.is_empty() || subdomain.ends_with('.') || name.starts_with('.')
+        })
 }
 
 #[cfg(test)]
@@ -195,8 +201,10 @@ mod tests {
 
     fn proxies(pairs: &[(&str, &str)]) -> Proxies {
         Proxies::from_variables(|name| {
-            let pair = pairs.iter().find(|(of, _)| *of == name);
-            pair.map(|(_, value)| (*value).to_owned())
+            pairs
+                .iter()
+                .find(|(variable, _)| *variable == name)
+                .map(|(_, value)| (*value).to_owned())
         })
     }
 
@@ -210,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scheme_chooses_the_variable() {
+    fn scheme_selects_proxy_variable() {
         let both = proxies(&[
             ("HTTPS_PROXY", "a:1"),
             ("https_proxy", "http://b:2"),
@@ -260,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_proxy_fails_its_connections_and_keeps_its_password() {
+    fn invalid_proxy_fails_without_leaking_password() {
         for value in ["socks5://ann:secret@a:1", "https://a:1", "http://", "a:b"] {
             let proxies = proxies(&[("HTTPS_PROXY", value)]);
             let error = route(&proxies, "https://s.test");

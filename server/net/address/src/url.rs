@@ -30,24 +30,26 @@ impl Url {
     /// # Errors
     /// The text is not a valid URL.
     pub fn parse(text: &str) -> Result<Self, BadUrl> {
-        let (whole, fragment) = text.split_once('#').unwrap_or((text, ""));
-        let bad = |url: &str, problem| BadUrl {
+        let (before_fragment, fragment) = text.split_once('#').unwrap_or((text, ""));
+        let parse_error = |url: &str, problem| BadUrl {
             url: url.to_owned(),
             problem,
         };
-        let mut url = Self::without_fragment(whole).map_err(|problem| bad(whole, problem))?;
+        let mut url = Self::parse_without_fragment(before_fragment)
+            .map_err(|problem| parse_error(before_fragment, problem))?;
         if !fragment.is_empty() {
-            let fragment = escape_if_needed(fragment, Part::Fragment);
-            let fragment = fragment.map_err(|problem| bad(text, problem))?;
+            let fragment = escape_if_needed(fragment, Part::Fragment)
+                .map_err(|problem| parse_error(text, problem))?;
             url.text = format!("{}#{fragment}", url.text);
         }
         Ok(url)
     }
 
-    fn without_fragment(text: &str) -> Result<Self, String> {
+    fn parse_without_fragment(text: &str) -> Result<Self, String> {
         if text.bytes().any(|byte| byte.is_ascii_control()) {
             return Err("net/url: invalid control character in URL".to_owned());
         }
+
         let (scheme, rest) = split_scheme(text)?;
         let scheme = scheme.to_ascii_lowercase();
         let (rest, query) = match rest.split_once('?') {
@@ -62,6 +64,7 @@ impl Url {
             opaque: String::new(),
             query,
         };
+
         if !rest.starts_with('/') {
             if !url.scheme.is_empty() {
                 rest.clone_into(&mut url.opaque);
@@ -73,6 +76,7 @@ impl Url {
                 return Err("first path segment in URL cannot contain colon".to_owned());
             }
         }
+
         let has_authority = !url.scheme.is_empty() || !rest.starts_with("///");
         let authority = rest.strip_prefix("//").filter(|_| has_authority);
         let (user, path) = match authority {
@@ -82,24 +86,26 @@ impl Url {
                     Some((user, host)) => (Some(user), host),
                     None => (None, authority),
                 };
-                url.host = read_host(&url.scheme, host)?;
-                (user.map(read_user).transpose()?, path)
+                url.host = parse_host(&url.scheme, host)?;
+                (user.map(parse_user).transpose()?, path)
             }
             None => (None, rest),
         };
+
+        // Format the URL as Go does.
         let escaped_path = escape_if_needed(path, Part::Path)?;
         url.path = unescape(path, Part::Path)?;
         let scheme = match url.scheme.as_str() {
             "" => String::new(),
             scheme => format!("{scheme}:"),
         };
-        let before = match authority {
+        let slashes = match authority {
             Some(_) if !url.host.is_empty() || !url.path.is_empty() || user.is_some() => "//",
             _ => "",
         };
         let user = user.map(|user| format!("{user}@")).unwrap_or_default();
         let host = escape(&url.host, Part::Host);
-        url.text = format!("{scheme}{before}{user}{host}{escaped_path}{}", url.query);
+        url.text = format!("{scheme}{slashes}{user}{host}{escaped_path}{}", url.query);
         Ok(url)
     }
 
@@ -227,19 +233,19 @@ enum Part {
 impl Part {
     /// Whether a character needs no escaping.
     fn is_unescaped(self, c: u8) -> bool {
-        let marks: &[u8] = match self {
+        let punctuation: &[u8] = match self {
             Self::User => b"$&+,;=",
             Self::Host | Self::Zone => b"!$&'()*+,;=:[]<>\"",
             Self::Path => b"$&+,/:;=@",
             Self::Fragment => b"$&+,/:;=?@!()*",
         };
-        c.is_ascii_alphanumeric() || b"-_.~".contains(&c) || marks.contains(&c)
+        c.is_ascii_alphanumeric() || b"-_.~".contains(&c) || punctuation.contains(&c)
     }
 }
 
 /// The value of the two hexadecimal digits after a percent sign.
-fn escaped_byte(behind: &[u8]) -> Option<u8> {
-    let digits = behind.get(..2)?;
+fn escaped_byte(after_percent: &[u8]) -> Option<u8> {
+    let digits = after_percent.get(..2)?;
     let digits = digits.iter().all(u8::is_ascii_hexdigit).then_some(digits)?;
     u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
 }
@@ -247,36 +253,37 @@ fn escaped_byte(behind: &[u8]) -> Option<u8> {
 fn unescape(text: &str, part: Part) -> Result<String, String> {
     let in_host = matches!(part, Part::Host | Part::Zone);
     let bytes = text.as_bytes();
-    let mut found = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while let Some(&byte) = bytes.get(at) {
+    let mut unescaped = Vec::with_capacity(bytes.len());
+    let mut index = 0;
+    while let Some(&byte) = bytes.get(index) {
         if byte != b'%' {
             if in_host && byte.is_ascii() && !part.is_unescaped(byte) {
                 let character = char::from(byte).to_string();
                 return Err(format!("invalid character {character:?} in host name"));
             }
-            found.push(byte);
-            at += 1;
+            unescaped.push(byte);
+            index += 1;
             continue;
         }
-        let end = bytes.len().min(at + 3);
-        let escape = String::from_utf8_lossy(&bytes[at..end]).into_owned();
+
+        let end = bytes.len().min(index + 3);
+        let escape = String::from_utf8_lossy(&bytes[index..end]).into_owned();
         let invalid = || format!("invalid URL escape {escape:?}");
-        let value = escaped_byte(&bytes[at + 1..]).ok_or_else(invalid)?;
-        let may_be = match part {
+        let value = escaped_byte(&bytes[index + 1..]).ok_or_else(invalid)?;
+        let is_allowed = match part {
             // The only ASCII character that may be escaped is the percent sign before a zone.
             Part::Host => !value.is_ascii() || value == b'%',
             // Windows has spaces in interface names.
             Part::Zone => value == b'%' || value == b' ' || Part::Host.is_unescaped(value),
             _ => true,
         };
-        if !may_be {
+        if !is_allowed {
             return Err(invalid());
         }
-        found.push(value);
-        at += 3;
+        unescaped.push(value);
+        index += 3;
     }
-    String::from_utf8(found).map_err(|_| format!("invalid UTF-8 in {text:?}"))
+    String::from_utf8(unescaped).map_err(|_| format!("invalid UTF-8 in {text:?}"))
 }
 
 /// Decodes the name or the password of a URL's user.
@@ -300,36 +307,36 @@ fn escape(text: &str, part: Part) -> String {
 /// Formats a part. It is unchanged unless it has a character that must be escaped.
 fn escape_if_needed(text: &str, part: Part) -> Result<String, String> {
     let plain = unescape(text, part)?;
-    let is_good = |c| part.is_unescaped(c) || b"!'()*,;[]%".contains(&c);
-    Ok(if text.bytes().all(is_good) {
+    let is_valid = |c| part.is_unescaped(c) || b"!'()*,;[]%".contains(&c);
+    Ok(if text.bytes().all(is_valid) {
         text.to_owned()
     } else {
         escape(&plain, part)
     })
 }
 
-fn read_user(text: &str) -> Result<String, String> {
-    let is_good = |c: char| c.is_ascii_alphanumeric() || "-._:~!$&'()*+,;=%@".contains(c);
-    if !text.chars().all(is_good) {
+fn parse_user(text: &str) -> Result<String, String> {
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || "-._:~!$&'()*+,;=%@".contains(c);
+    if !text.chars().all(is_valid) {
         return Err("net/url: invalid userinfo".to_owned());
     }
-    let again = |text| unescape(text, Part::User).map(|plain| escape(&plain, Part::User));
+    let normalize = |text| unescape(text, Part::User).map(|plain| escape(&plain, Part::User));
     match text.split_once(':') {
-        Some((user, password)) => Ok(format!("{}:{}", again(user)?, again(password)?)),
-        None => again(text),
+        Some((user, password)) => Ok(format!("{}:{}", normalize(user)?, normalize(password)?)),
+        None => normalize(text),
     }
 }
 
 fn check_port(port: &str) -> Result<(), String> {
     let digits = port.strip_prefix(':').unwrap_or(port);
-    let is_good = port.is_empty()
+    let is_valid = port.is_empty()
         || port.starts_with(':') && digits.bytes().all(|byte| byte.is_ascii_digit());
     let problem = || format!("invalid port {port:?} after host");
-    is_good.then_some(()).ok_or_else(problem)
+    is_valid.then_some(()).ok_or_else(problem)
 }
 
-fn read_host(scheme: &str, text: &str) -> Result<String, String> {
-    let literal = || "invalid IP-literal".to_owned();
+fn parse_host(scheme: &str, text: &str) -> Result<String, String> {
+    let invalid_literal = || "invalid IP-literal".to_owned();
     match text.rfind('[') {
         Some(0) => {
             let (inner, port) = text[1..].rsplit_once(']').ok_or("missing ']' in host")?;
@@ -338,20 +345,23 @@ fn read_host(scheme: &str, text: &str) -> Result<String, String> {
             let address = unescape(address, Part::Host)?;
             let zone = unescape(zone, Part::Zone)?;
             if address.parse::<std::net::Ipv4Addr>().is_ok() {
-                return Err(literal());
+                return Err(invalid_literal());
             }
             let name = format!("{address}{zone}");
-            let bad = |why: &str| format!("invalid host: ParseAddr({name:?}): {why}");
-            let parsed = address.parse::<Ipv6Addr>();
-            parsed.map_err(|_| bad("unable to parse IP"))?;
+            let invalid_host =
+                |reason: &str| format!("invalid host: ParseAddr({name:?}): {reason}");
+            address
+                .parse::<Ipv6Addr>()
+                .map_err(|_| invalid_host("unable to parse IP"))?;
             if zone == "%" {
-                return Err(bad("zone must be a non-empty string"));
+                return Err(invalid_host("zone must be a non-empty string"));
             }
             return Ok(format!("[{name}]{port}"));
         }
-        Some(_) => return Err(literal()),
+        Some(_) => return Err(invalid_literal()),
         None => {}
     }
+
     // http and https allow only one colon. Other schemes have been used with lists of hosts.
     let colon = match scheme {
         "http" | "https" => text.find(':'),
@@ -369,7 +379,7 @@ mod tests {
 
     /// Each URL as Go 1.26 reads and writes it: `url.Parse`, then `String`, `Hostname` and `Port`.
     #[test]
-    fn urls_are_read_and_written_as_in_go() {
+    fn urls_parse_and_format_like_go() {
         for (text, written, host, port) in [
             ("http://x:80", "http://x:80", "x", "80"),
             ("https://x:443", "https://x:443", "x", "443"),
@@ -443,18 +453,20 @@ mod tests {
             ("", "", "", ""),
         ] {
             let url = Url::parse(text).unwrap();
-            let found = (url.as_str(), url.host_str(), url.port_text());
-            let (host, port) = (Some(host), Some(port));
-            assert_eq!(found.0, written, "{text}");
-            assert_eq!(found.1, host.filter(|host| !host.is_empty()), "{text}");
-            assert_eq!(found.2.or(Some("")), port, "{text}");
+            assert_eq!(url.as_str(), written, "{text}");
+            assert_eq!(
+                url.host_str(),
+                Some(host).filter(|host| !host.is_empty()),
+                "{text}"
+            );
+            assert_eq!(url.port_text().unwrap_or_default(), port, "{text}");
             // Formatting and parsing again gives the same URL.
             assert_eq!(Url::parse(url.as_str()), Ok(url.clone()), "{text}");
         }
     }
 
     #[test]
-    fn invalid_urls_get_gos_error_texts() {
+    fn invalid_urls_get_go_error_texts() {
         for (text, problem) in [
             (
                 "127.0.0.1:2379",
@@ -485,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_those_that_can_be_dialled() {
+    fn port_falls_back_to_scheme_default() {
         let ports = |text: &str| {
             let url = Url::parse(text).unwrap();
             (url.port(), url.port_or_known_default())
@@ -498,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn sockets_have_paths() {
+    fn unix_urls_yield_socket_paths() {
         for (text, path) in [
             ("unix:/run/a.sock", Some("/run/a.sock")),
             ("unix:///run/a%20b", Some("/run/a b")),

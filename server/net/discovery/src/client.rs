@@ -34,23 +34,23 @@ use crate::registry::{Error, Options};
 /// often.
 const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 /// The delay before the next endpoint is tried.
-const NEXT: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The server's error for a token request while authentication is disabled.
-const NO_AUTH: &str = "etcdserver: authentication is not enabled";
+const AUTH_NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
 
 type Token = Option<MetadataValue<Ascii>>;
 
 /// A watch, and the sender that keeps its request stream open.
 pub(crate) struct OpenWatch {
     pub events: Streaming<WatchResponse>,
-    _asking: mpsc::Sender<WatchRequest>,
+    _requests: mpsc::Sender<WatchRequest>,
 }
 
 /// A client that uses one endpoint at a time.
 pub(crate) struct Client {
-    members: Vec<Channel>,
+    channels: Vec<Channel>,
     /// The index of the current endpoint.
-    at: usize,
+    current: usize,
     user: Option<(String, String)>,
     token: Token,
     dial_timeout: Duration,
@@ -61,18 +61,20 @@ impl Client {
     /// Authenticates if a user is set. Otherwise it does not connect yet.
     pub async fn new(options: &Options) -> Result<Self, Error> {
         let channel = |endpoint: &String| channel(endpoint, options);
-        let members: Result<Vec<Channel>, Error> = options.endpoints.iter().map(channel).collect();
-        let named = !options.user.is_empty() && !options.password.is_empty();
+        let channels: Result<Vec<Channel>, Error> = options.endpoints.iter().map(channel).collect();
+        let has_user = !options.user.is_empty() && !options.password.is_empty();
         let mut client = Self {
-            members: members?,
-            at: 0,
-            user: named.then(|| (options.user.clone(), options.password.clone())),
+            channels: channels?,
+            current: 0,
+            user: has_user.then(|| (options.user.clone(), options.password.clone())),
             token: None,
             dial_timeout: options.dial_timeout,
             request_timeout: options.request_timeout,
         };
-        let authenticated = client.authenticate().await;
-        authenticated.map_err(|status| Error::Client(status.message().to_owned()))?;
+        client
+            .authenticate()
+            .await
+            .map_err(|status| Error::Client(status.message().to_owned()))?;
         Ok(client)
     }
 
@@ -80,9 +82,9 @@ impl Client {
         let Some((name, password)) = self.user.clone() else {
             return Ok(());
         };
-        let limit = self.dial_timeout;
-        let answer = self
-            .try_endpoints(limit, async |channel, _| {
+        let time_limit = self.dial_timeout;
+        let response = self
+            .try_endpoints(time_limit, async |channel, _| {
                 let request = AuthenticateRequest {
                     name: name.clone(),
                     password: password.clone(),
@@ -90,12 +92,12 @@ impl Client {
                 AuthClient::new(channel).authenticate(request).await
             })
             .await;
-        self.token = match answer {
-            Ok(answer) => {
-                let token = answer.into_inner().token.parse();
+        self.token = match response {
+            Ok(response) => {
+                let token = response.into_inner().token.parse();
                 Some(token.map_err(|_| Status::internal("the token is no text"))?)
             }
-            Err(status) if status.message() == NO_AUTH => None,
+            Err(status) if status.message() == AUTH_NOT_ENABLED => None,
             Err(status) => return Err(status),
         };
         Ok(())
@@ -104,47 +106,47 @@ impl Client {
     /// Tries endpoints in turn until one responds.
     async fn try_endpoints<T>(
         &mut self,
-        limit: Duration,
-        mut ask: impl AsyncFnMut(Channel, Token) -> Result<T, Status>,
+        time_limit: Duration,
+        mut call: impl AsyncFnMut(Channel, Token) -> Result<T, Status>,
     ) -> Result<T, Status> {
         let began = Instant::now();
         loop {
-            let channel = self.members[self.at].clone();
-            let left = limit.saturating_sub(began.elapsed());
-            let answer = timeout(left, ask(channel, self.token.clone())).await;
-            let status = match answer {
-                Ok(Ok(answer)) => return Ok(answer),
+            let channel = self.channels[self.current].clone();
+            let remaining = time_limit.saturating_sub(began.elapsed());
+            let response = timeout(remaining, call(channel, self.token.clone())).await;
+            let status = match response {
+                Ok(Ok(response)) => return Ok(response),
                 Ok(Err(status)) if status.code() == Code::Unavailable => status,
                 Ok(Err(status)) => return Err(status),
                 Err(_) => Status::deadline_exceeded("context deadline exceeded"),
             };
-            self.at = (self.at + 1) % self.members.len();
-            if began.elapsed() + NEXT >= limit {
+            self.current = (self.current + 1) % self.channels.len();
+            if began.elapsed() + RETRY_DELAY >= time_limit {
                 return Err(status);
             }
-            sleep(NEXT).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Like `try_endpoints`, as the configured user, whose token may have expired.
-    async fn as_user<T>(
+    async fn call_as_user<T>(
         &mut self,
-        mut ask: impl AsyncFnMut(Channel, Token) -> Result<T, Status>,
+        mut call: impl AsyncFnMut(Channel, Token) -> Result<T, Status>,
     ) -> Result<T, Status> {
-        let limit = self.request_timeout;
-        let answer = self.try_endpoints(limit, &mut ask).await;
-        match answer {
+        let time_limit = self.request_timeout;
+        let response = self.try_endpoints(time_limit, &mut call).await;
+        match response {
             Err(status) if status.code() == Code::Unauthenticated && self.user.is_some() => {
                 self.authenticate().await?;
-                self.try_endpoints(limit, &mut ask).await
+                self.try_endpoints(time_limit, &mut call).await
             }
-            answer => answer,
+            response => response,
         }
     }
 
     /// Reads `[key, range_end)`, or only `key` if the end is empty.
     pub async fn get(&mut self, key: &str, range_end: &[u8]) -> Result<RangeResponse, Status> {
-        let answer = self.as_user(async |channel, token| {
+        let response = self.call_as_user(async |channel, token| {
             let request = RangeRequest {
                 key: key.to_owned().into(),
                 range_end: range_end.to_vec().into(),
@@ -154,20 +156,21 @@ impl Client {
                 .range(with_token(token, request))
                 .await
         });
-        Ok(answer.await?.into_inner())
+        Ok(response.await?.into_inner())
     }
 
     /// Puts a key. Retrying is safe, because only its create revision matters.
     pub async fn put(&mut self, key: &str, value: &str) -> Result<(), Status> {
-        let answer = self.as_user(async |channel, token| {
+        self.call_as_user(async |channel, token| {
             let request = PutRequest {
                 key: key.to_owned().into(),
                 value: value.to_owned().into(),
                 ..PutRequest::default()
             };
             KvClient::new(channel).put(with_token(token, request)).await
-        });
-        answer.await.map(|_| ())
+        })
+        .await
+        .map(|_| ())
     }
 
     /// Watches `[key, range_end)`, starting at `revision`.
@@ -177,8 +180,8 @@ impl Client {
         range_end: &[u8],
         revision: i64,
     ) -> Result<OpenWatch, Status> {
-        self.as_user(async |channel, token| {
-            let (asking, asked) = mpsc::channel(1);
+        self.call_as_user(async |channel, token| {
+            let (sender, receiver) = mpsc::channel(1);
             let create = WatchCreateRequest {
                 key: key.to_owned().into(),
                 range_end: range_end.to_vec().into(),
@@ -188,14 +191,14 @@ impl Client {
             let request = WatchRequest {
                 request_union: Some(RequestUnion::CreateRequest(create)),
             };
-            if asking.try_send(request).is_err() {
+            if sender.try_send(request).is_err() {
                 return Err(Status::internal("there is no room for one request"));
             }
-            let requests = with_token(token, ReceiverStream::new(asked));
+            let requests = with_token(token, ReceiverStream::new(receiver));
             let events = WatchClient::new(channel).watch(requests).await?;
             Ok(OpenWatch {
                 events: events.into_inner(),
-                _asking: asking,
+                _requests: sender,
             })
         })
         .await
@@ -212,28 +215,32 @@ fn with_token<T>(token: Token, request: T) -> Request<T> {
 
 /// A channel that connects on first use, and reconnects after a failure.
 fn channel(endpoint: &str, options: &Options) -> Result<Channel, Error> {
-    let (secure, address) = match endpoint.split_once("://") {
+    let (is_secure, address) = match endpoint.split_once("://") {
         Some(("https", address)) => (true, address),
         Some(("http", address)) => (false, address),
         None => (options.secure, endpoint),
         Some(_) => return Err(endpoint_error(endpoint)),
     };
-    let scheme = if secure { "https" } else { "http" };
+    let scheme = if is_secure { "https" } else { "http" };
     let url = Url::parse(&format!("{scheme}://{address}")).map_err(|_| endpoint_error(endpoint))?;
     let (Some(host), Some(port)) = (url.host_str(), url.port()) else {
         return Err(endpoint_error(endpoint));
     };
     let host = host.to_owned();
+
     let uri = request_uri(&url, "/").map_err(|_| endpoint_error(endpoint))?;
-    let name = if secure {
+    let name = if is_secure {
         Some(ServerName::try_from(server_name(&uri)).map_err(|_| endpoint_error(endpoint))?)
     } else {
         None
     };
+
     let tls = Arc::clone(&options.tls);
-    let limit = options.dial_timeout;
+    let time_limit = options.dial_timeout;
     let connect = move |_: Uri| {
-        let (host, name, tls) = (host.clone(), name.clone(), Arc::clone(&tls));
+        let host = host.clone();
+        let name = name.clone();
+        let tls = Arc::clone(&tls);
         let connect = async move {
             let addresses = resolve(&host, port).await?;
             let stream = TcpStream::connect(addresses.as_slice()).await?;
@@ -244,18 +251,19 @@ fn channel(endpoint: &str, options: &Options) -> Result<Channel, Error> {
             }
         };
         async move {
-            match timeout(limit, connect).await {
+            match timeout(time_limit, connect).await {
                 Ok(connected) => connected.map(TokioIo::new),
                 Err(_) => Err(std::io::Error::from(std::io::ErrorKind::TimedOut)),
             }
         }
     };
+
     // The connector above handles the scheme, so hide it from the library.
-    let place = format!(
+    let plain_url = format!(
         "http://{}",
-        uri.authority().map_or("", |place| place.as_str())
+        uri.authority().map_or("", |authority| authority.as_str())
     );
-    let endpoint = Endpoint::from_shared(place)
+    let endpoint = Endpoint::from_shared(plain_url)
         .map_err(|_| endpoint_error(endpoint))?
         .origin(uri)
         .http2_keep_alive_interval(options.keepalive_time.max(MIN_KEEPALIVE))
@@ -272,8 +280,9 @@ async fn connect_tls(
     let mut config = (*config).clone();
     config.alpn_protocols = vec![b"h2".to_vec()];
     let connector = TlsConnector::from(Arc::new(config));
-    let connecting = tls::with_go_errors(connector.connect(name, stream));
-    connecting.await.map_err(std::io::Error::other)
+    tls::with_go_errors(connector.connect(name, stream))
+        .await
+        .map_err(std::io::Error::other)
 }
 
 fn endpoint_error(endpoint: &str) -> Error {

@@ -59,23 +59,25 @@ pub struct Options {
     pub password: String,
 }
 
-/// Registers `own`, this member's part of `--initial-cluster`, under its ID. Then waits without a timeout until there
-/// are enough members. Returns them unvalidated, in the notation of `--initial-cluster` and in order of registration.
+/// Registers `own_entry`, this member's part of `--initial-cluster`, under its ID. Then waits without a timeout until
+/// there are enough members. Returns them unvalidated, in the notation of `--initial-cluster` and in order of
+/// registration.
 ///
 /// # Errors
 /// The cluster is full or not configured, or the discovery cluster rejects this user.
-pub async fn join(options: &Options, member_id: u64, own: &str) -> Result<String, Error> {
+pub async fn join(options: &Options, member_id: u64, own_entry: &str) -> Result<String, Error> {
     let mut registry = Registry {
         client: Client::new(options).await?,
         endpoints: options.endpoints.join(","),
-        folder: clean_path(&format!("{PREFIX}/{}", options.token)),
+        prefix: clean_path(&format!("{PREFIX}/{}", options.token)),
         token: options.token.clone(),
         own_key: String::new(),
         retries: 0,
     };
-    registry.own_key = format!("{}/{member_id:x}", registry.members());
-    let joined = registry.join(own).await;
-    let (token, endpoints) = (&registry.token, &registry.endpoints);
+    registry.own_key = format!("{}/{member_id:x}", registry.members_prefix());
+    let joined = registry.join(own_entry).await;
+    let token = &registry.token;
+    let endpoints = &registry.endpoints;
     match &joined {
         Ok(cluster) => info!(
             "discovery-token" = token,
@@ -96,7 +98,7 @@ pub async fn join(options: &Options, member_id: u64, own: &str) -> Result<String
 struct Registry {
     client: Client,
     endpoints: String,
-    folder: String,
+    prefix: String,
     token: String,
     own_key: String,
     retries: u32,
@@ -108,7 +110,7 @@ struct DiscoveredMember {
     key: String,
     /// Its part of `--initial-cluster`.
     member: String,
-    created: i64,
+    create_revision: i64,
 }
 
 /// What is in the registry.
@@ -120,26 +122,26 @@ struct RegistryState {
 }
 
 impl Registry {
-    fn members(&self) -> String {
-        format!("{}/members", self.folder)
+    fn members_prefix(&self) -> String {
+        format!("{}/members", self.prefix)
     }
 
-    async fn join(&mut self, own: &str) -> Result<String, Error> {
+    async fn join(&mut self, own_entry: &str) -> Result<String, Error> {
         self.check().await?;
-        self.register(own).await;
-        let mut known = self.check().await?;
-        while known.found.len() < known.size {
-            self.wait(&mut known).await;
+        self.register(own_entry).await;
+        let mut state = self.check().await?;
+        while state.found.len() < state.size {
+            self.wait_for_members(&mut state).await;
         }
-        known.found.truncate(known.size);
-        let members: Vec<String> = known.found.into_iter().map(|found| found.member).collect();
+        state.found.truncate(state.size);
+        let members: Vec<String> = state.found.into_iter().map(|found| found.member).collect();
         Ok(members.join(","))
     }
 
     /// Reads the registry, and fails if the cluster is full without this member.
     async fn check(&mut self) -> Result<RegistryState, Error> {
         loop {
-            let Some(size) = self.size().await? else {
+            let Some(size) = self.read_size().await? else {
                 self.back_off("cluster status check").await;
                 continue;
             };
@@ -148,8 +150,8 @@ impl Registry {
                 continue;
             };
             self.retries = 0;
-            let before = found.iter().position(|found| found.key == self.own_key);
-            if before.unwrap_or(found.len()) >= size {
+            let position = found.iter().position(|found| found.key == self.own_key);
+            if position.unwrap_or(found.len()) >= size {
                 return Err(Error::Full);
             }
             return Ok(RegistryState {
@@ -161,10 +163,10 @@ impl Registry {
     }
 
     /// The configured cluster size; `None` if no endpoint responds.
-    async fn size(&mut self) -> Result<Option<usize>, Error> {
-        let key = format!("{}/_config/size", self.folder);
-        let answer = match self.client.get(&key, &[]).await {
-            Ok(answer) => answer,
+    async fn read_size(&mut self) -> Result<Option<usize>, Error> {
+        let key = format!("{}/_config/size", self.prefix);
+        let response = match self.client.get(&key, &[]).await {
+            Ok(response) => response,
             Err(status) => {
                 warn!(
                     "discovery-token" = self.token,
@@ -176,13 +178,13 @@ impl Registry {
                 return Ok(None);
             }
         };
-        let size = answer.kvs.first().ok_or(Error::NoSize)?;
-        size_of(&size.value).map(Some)
+        let size = response.kvs.first().ok_or(Error::NoSize)?;
+        parse_size(&size.value).map(Some)
     }
 
     /// The registered members in order, and the revision of the read; `None` if no endpoint responds.
     async fn read_members(&mut self) -> Option<(Vec<DiscoveredMember>, i64)> {
-        let prefix = self.members();
+        let prefix = self.members_prefix();
         match self
             .client
             .get(&prefix, &proto::keys::range_end(prefix.as_bytes()))
@@ -210,9 +212,11 @@ impl Registry {
 
     fn add(&self, found: &mut Vec<DiscoveredMember>, kv: &KeyValue) {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        let (key, member) = (text(&kv.key), text(&kv.value));
+        let key = text(&kv.key);
+        let member = text(&kv.value);
         let added = add(found, &key, &member, kv.create_revision);
-        let (token, endpoints) = (&self.token, &self.endpoints);
+        let token = &self.token;
+        let endpoints = &self.endpoints;
         match added {
             Ok(()) => info!(
                 "discovery-token" = token,
@@ -221,19 +225,19 @@ impl Registry {
                 "memberInfo" = member,
                 "found peer from discovery service"
             ),
-            Err(why) => warn!(
+            Err(reason) => warn!(
                 "discovery-token" = token,
                 "discovery-endpoints" = endpoints,
                 "memberKey" = key,
                 "memberInfo" = member,
-                "{why}"
+                "{reason}"
             ),
         }
     }
 
-    async fn register(&mut self, own: &str) {
+    async fn register(&mut self, own_entry: &str) {
         let key = self.own_key.clone();
-        while let Err(status) = self.client.put(&key, own).await {
+        while let Err(status) = self.client.put(&key, own_entry).await {
             warn!(
                 "discovery-token" = self.token,
                 "discovery-endpoints" = self.endpoints,
@@ -248,57 +252,60 @@ impl Registry {
             "discovery-token" = self.token,
             "discovery-endpoints" = self.endpoints,
             "memberKey" = key,
-            "memberInfo" = own,
+            "memberInfo" = own_entry,
             "register member itself successfully"
         );
     }
 
     /// Waits for more members. Returns when there are enough, or after the watch broke and the registry was read again.
-    async fn wait(&mut self, known: &mut RegistryState) {
+    async fn wait_for_members(&mut self, state: &mut RegistryState) {
         info!(
             "discovery-token" = self.token,
             "discovery-endpoints" = self.endpoints,
-            "clusterSize" = known.size,
-            "found-peers" = known.found.len(),
+            "clusterSize" = state.size,
+            "found-peers" = state.found.len(),
             "waiting for peers from discovery service"
         );
-        let prefix = self.members();
+
+        let prefix = self.members_prefix();
         let watched = self
             .client
             .watch(
                 &prefix,
                 &proto::keys::range_end(prefix.as_bytes()),
-                known.revision + 1,
+                state.revision + 1,
             )
             .await;
-        if let Ok(mut watching) = watched {
-            while known.found.len() < known.size {
-                let Ok(Some(answer)) = watching.events.message().await else {
+        if let Ok(mut watch) = watched {
+            while state.found.len() < state.size {
+                let Ok(Some(response)) = watch.events.message().await else {
                     break;
                 };
-                if answer.canceled {
+                if response.canceled {
                     break;
                 }
-                for event in answer.events {
-                    self.add(&mut known.found, &event.kv.unwrap_or_default());
+                for event in response.events {
+                    self.add(&mut state.found, &event.kv.unwrap_or_default());
                 }
             }
         }
-        if known.found.len() >= known.size {
+
+        if state.found.len() >= state.size {
             info!(
                 "discovery-token" = self.token,
                 "discovery-endpoints" = self.endpoints,
-                "clusterSize" = known.size,
-                "found-peers" = known.found.len(),
+                "clusterSize" = state.size,
+                "found-peers" = state.found.len(),
                 "found all needed peers from discovery service"
             );
             return;
         }
+
         // The watch's next events may be compacted by now, so read everything again.
         sleep(WATCH_RETRY_DELAY).await;
         if let Some((found, revision)) = self.read_members().await {
-            known.found = found;
-            known.revision = revision;
+            state.found = found;
+            state.revision = revision;
         }
     }
 
@@ -316,7 +323,7 @@ impl Registry {
     }
 }
 
-fn size_of(text: &[u8]) -> Result<usize, Error> {
+fn parse_size(text: &[u8]) -> Result<usize, Error> {
     let text = std::str::from_utf8(text).map_err(|_| Error::BadSize)?;
     let size = text.parse::<i64>().map_err(|_| Error::BadSize)?;
     usize::try_from(size)
@@ -330,7 +337,7 @@ fn add(
     found: &mut Vec<DiscoveredMember>,
     key: &str,
     member: &str,
-    created: i64,
+    create_revision: i64,
 ) -> Result<(), &'static str> {
     if !member.contains('=') {
         return Err("invalid peer info returned from discovery service");
@@ -338,14 +345,15 @@ fn add(
     if found.iter().any(|found| found.key == key) {
         return Err("found duplicate peer from discovery service");
     }
-    let at = found.partition_point(|found| found.created <= created);
-    let (key, member) = (key.to_owned(), member.to_owned());
+    let index = found.partition_point(|found| found.create_revision <= create_revision);
+    let key = key.to_owned();
+    let member = member.to_owned();
     found.insert(
-        at,
+        index,
         DiscoveredMember {
             key,
             member,
-            created,
+            create_revision,
         },
     );
     Ok(())
@@ -371,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_come_by_the_age_of_their_keys() {
+    fn members_are_ordered_by_create_revision() {
         let mut found = Vec::new();
         add(&mut found, "k2", "b=http://b:1", 7).unwrap();
         add(&mut found, "k1", "a=http://a:1", 9).unwrap();
@@ -389,15 +397,15 @@ mod tests {
     }
 
     #[test]
-    fn a_size_is_a_number_of_members() {
-        assert_eq!(size_of(b"3"), Ok(3));
+    fn size_must_be_positive_integer() {
+        assert_eq!(parse_size(b"3"), Ok(3));
         for bad in [&b""[..], b"0", b"-1", b"x", b" 3", b"\xff"] {
-            assert_eq!(size_of(bad), Err(Error::BadSize), "{bad:?}");
+            assert_eq!(parse_size(bad), Err(Error::BadSize), "{bad:?}");
         }
     }
 
     #[test]
-    fn keys_are_etcds() {
+    fn key_paths_are_cleaned_like_etcd() {
         assert_eq!(clean_path("/_etcd/registry/t"), "/_etcd/registry/t");
         assert_eq!(
             clean_path("/_etcd/registry//a/./b/../c"),

@@ -16,10 +16,11 @@ use hickory_resolver::{
 use tracing::info;
 
 /// The SRV services for members and for clients.
-const SERVERS: &str = "etcd-server";
-const CLIENTS: &str = "etcd-client";
+const SERVER_SERVICE: &str = "etcd-server";
+const CLIENT_SERVICE: &str = "etcd-client";
 /// The suffix of a service that uses TLS.
-const SECURE: &str = "-ssl";
+const TLS_SUFFIX: &str = "-ssl";
+const DNS_PORT: u16 = 53;
 
 /// A lookup error, with the text of Go's library or etcd.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -86,22 +87,26 @@ impl Resolver {
     /// # Errors
     /// The system's configuration is unusable.
     pub fn from_system() -> Result<Self, LookupError> {
-        let settings = read_system_conf().unwrap_or_else(|_| {
-            let own = NameServerConfig::udp_and_tcp(IpAddr::V4(Ipv4Addr::LOCALHOST));
-            let config = ResolverConfig::from_parts(None, Vec::new(), vec![own]);
+        let (config, options) = read_system_conf().unwrap_or_else(|_| {
+            let localhost = NameServerConfig::udp_and_tcp(IpAddr::V4(Ipv4Addr::LOCALHOST));
+            let config = ResolverConfig::from_parts(None, Vec::new(), vec![localhost]);
             (config, ResolverOpts::default())
         });
-        Self::of(settings.0, settings.1)
+        Self::new(config, options)
     }
 
-    fn of(config: ResolverConfig, options: ResolverOpts) -> Result<Self, LookupError> {
+    fn new(config: ResolverConfig, options: ResolverOpts) -> Result<Self, LookupError> {
         let server = config.name_servers().first().map(|server| {
-            let port = server.connections.first().map_or(53, |how| how.port);
+            let port = server
+                .connections
+                .first()
+                .map_or(DNS_PORT, |connection| connection.port);
             SocketAddr::new(server.ip, port).to_string()
         });
         let runtime = TokioRuntimeProvider::default();
-        let builder = TokioResolver::builder_with_config(config, runtime).with_options(options);
-        let dns = builder.build();
+        let dns = TokioResolver::builder_with_config(config, runtime)
+            .with_options(options)
+            .build();
         Ok(Self {
             dns: dns
                 .map_err(|error| LookupError(format!("no name server can be asked: {error}")))?,
@@ -115,10 +120,14 @@ impl Resolver {
     /// There are no records, or no name server responds.
     pub async fn lookup(&self, service: &str, domain: &str) -> Result<Vec<Record>, LookupError> {
         let name = format!("_{service}._tcp.{domain}");
-        let failed = |why: &str| LookupError(format!("lookup {name} on {}: {why}", self.server));
-        let answer = self.dns.srv_lookup(name.as_str()).await;
-        let answer = answer.map_err(|error| failed(&reason(&error)))?;
-        let records = answer
+        let failed =
+            |problem: &str| LookupError(format!("lookup {name} on {}: {problem}", self.server));
+        let response = self
+            .dns
+            .srv_lookup(name.as_str())
+            .await
+            .map_err(|error| failed(&go_error_text(&error)))?;
+        let records: Vec<Record> = response
             .answers()
             .iter()
             .filter_map(|record| match &record.data {
@@ -129,12 +138,12 @@ impl Resolver {
                     weight: found.weight,
                 }),
                 _ => None,
-            });
-        let records: Vec<Record> = records.collect();
+            })
+            .collect();
         if records.is_empty() {
             Err(failed("no such host"))
         } else {
-            Ok(in_order(records, |below| rand::random_range(0..below)))
+            Ok(order_records(records, |below| rand::random_range(0..below)))
         }
     }
 
@@ -153,9 +162,9 @@ impl Resolver {
         let mut cluster = Vec::new();
         let mut missing = Vec::new();
         for scheme in ["https", "http"] {
-            let service = service(SERVERS, service_name, scheme);
+            let service = service(SERVER_SERVICE, service_name, scheme);
             let found = self
-                .scheme(scheme, &service, domain, name, advertised)
+                .lookup_for_scheme(scheme, &service, domain, name, advertised)
                 .await;
             let problem = found.as_ref().err().map(|error| error.0.clone());
             info!(
@@ -167,13 +176,14 @@ impl Resolver {
                 "found-cluster" = ?found.as_deref().unwrap_or_default(),
                 error = problem,
                 "get cluster for {} SRV",
-                if scheme == "https" { "etcd-server-ssl" } else { SERVERS },
+                if scheme == "https" { "etcd-server-ssl" } else { SERVER_SERVICE },
             );
             match found {
                 Ok(found) => cluster.extend(found),
-                Err(LookupError(why)) => missing.push(why),
+                Err(LookupError(problem)) => missing.push(problem),
             }
         }
+
         let missing = (!missing.is_empty()).then(|| LookupError(missing.join("\n")));
         match (cluster.is_empty(), missing) {
             (true, missing) => Err(missing.unwrap_or_else(|| {
@@ -188,7 +198,7 @@ impl Resolver {
     }
 
     /// Like `lookup_members`, for one scheme.
-    async fn scheme(
+    async fn lookup_for_scheme(
         &self,
         scheme: &str,
         service: &str,
@@ -196,26 +206,32 @@ impl Resolver {
         name: &str,
         advertised: &[String],
     ) -> Result<Vec<String>, LookupError> {
-        let mut own = Vec::new();
+        let mut own_addresses = Vec::new();
         for url in advertised {
             let parsed = Url::parse(url).ok();
-            let place = parsed
+            let host_and_port = parsed
                 .as_ref()
                 .and_then(|url| Some((url.host_str()?.to_owned(), url.port_or_known_default()?)));
-            let (host, port) = place.ok_or_else(|| LookupError(format!("{url} has no address")))?;
-            let address = address(&host, port).await;
-            let address =
-                address.map_err(|error| LookupError(format!("lookup {host}: {error}")))?;
-            own.push((address, url, parsed));
+            let (host, port) =
+                host_and_port.ok_or_else(|| LookupError(format!("{url} has no address")))?;
+            let address = address(&host, port)
+                .await
+                .map_err(|error| LookupError(format!("lookup {host}: {error}")))?;
+            own_addresses.push((address, url, parsed));
         }
-        let queried = |error: &LookupError| {
+
+        let query_error = |error: &LookupError| {
             LookupError(format!(
                 "error querying DNS SRV records for _{service} {error}"
             ))
         };
-        let records = self.lookup(service, domain).await;
-        let records = records.map_err(|error| queried(&error))?;
-        let (mut found, mut problem) = (Vec::new(), None);
+        let records = self
+            .lookup(service, domain)
+            .await
+            .map_err(|error| query_error(&error))?;
+
+        let mut found = Vec::new();
+        let mut problem = None;
         let mut unnamed = 0;
         for record in records {
             let address = match address(&record.target, record.port).await {
@@ -225,8 +241,8 @@ impl Resolver {
                     continue;
                 }
             };
-            let is_own = own.iter().rfind(|(own, ..)| *own == address);
-            let member = match is_own {
+            let own = own_addresses.iter().rfind(|(own, ..)| *own == address);
+            let member = match own {
                 Some(_) => name.to_owned(),
                 None => {
                     unnamed += 1;
@@ -234,7 +250,7 @@ impl Resolver {
                 }
             };
             let host = record.host();
-            match is_own {
+            match own {
                 Some((_, url, parsed)) if parsed.as_ref().map(Url::scheme) != Some(scheme) => {
                     problem = Some(format!(
                         "bootstrap at {scheme}://{host} from DNS for {service} has scheme mismatch \
@@ -244,8 +260,9 @@ impl Resolver {
                 _ => found.push(format!("{member}={scheme}://{host}")),
             }
         }
+
         match (found.is_empty(), problem) {
-            (true, Some(problem)) => Err(queried(&LookupError(problem))),
+            (true, Some(problem)) => Err(query_error(&LookupError(problem))),
             _ => Ok(found),
         }
     }
@@ -262,7 +279,7 @@ impl Resolver {
         let mut clients = Clients::default();
         let mut problems = Vec::new();
         for scheme in ["https", "http"] {
-            let service = service(CLIENTS, service_name, scheme);
+            let service = service(CLIENT_SERVICE, service_name, scheme);
             match self.lookup(&service, domain).await {
                 Ok(found) => {
                     let found = found.into_iter().map(|record| (record, scheme));
@@ -282,7 +299,7 @@ impl Resolver {
 
 /// The name of a service with its suffixes.
 fn service(service: &str, service_name: &str, scheme: &str) -> String {
-    let secure = if scheme == "https" { SECURE } else { "" };
+    let secure = if scheme == "https" { TLS_SUFFIX } else { "" };
     match service_name {
         "" => format!("{service}{secure}"),
         name => format!("{service}{secure}-{name}"),
@@ -290,12 +307,12 @@ fn service(service: &str, service_name: &str, scheme: &str) -> String {
 }
 
 /// Go's text for a failed query.
-fn reason(error: &NetError) -> String {
+fn go_error_text(error: &NetError) -> String {
     match error {
         NetError::Timeout => "i/o timeout".to_owned(),
-        NetError::Dns(DnsError::NoRecordsFound(none))
+        NetError::Dns(DnsError::NoRecordsFound(no_records))
             if matches!(
-                none.response_code,
+                no_records.response_code,
                 ResponseCode::NoError | ResponseCode::NXDomain
             ) =>
         {
@@ -309,29 +326,30 @@ fn reason(error: &NetError) -> String {
 
 /// Orders records by priority, and within a priority randomly by weight, as RFC 2782 specifies. `random(below)` returns
 /// a number in `0..below`.
-fn in_order(mut records: Vec<Record>, mut random: impl FnMut(u32) -> u32) -> Vec<Record> {
+fn order_records(mut records: Vec<Record>, mut random: impl FnMut(u32) -> u32) -> Vec<Record> {
     records.sort_by_key(|record| (record.priority, record.weight));
     let mut ordered: Vec<Record> = Vec::with_capacity(records.len());
     while let Some(first) = records.first() {
         let priority = first.priority;
-        let others = records
+        let total_weight: u32 = records
             .iter()
-            .take_while(|record| record.priority == priority);
-        let sum: u32 = others.map(|record| u32::from(record.weight)).sum();
-        let at = match sum {
+            .take_while(|record| record.priority == priority)
+            .map(|record| u32::from(record.weight))
+            .sum();
+        let index = match total_weight {
             0 => 0,
-            sum => {
-                let mut left = random(sum + 1);
-                let is_it = |record: &Record| {
+            total_weight => {
+                let mut remaining = random(total_weight + 1);
+                let is_chosen = |record: &Record| {
                     let weight = u32::from(record.weight);
-                    let is_it = left <= weight;
-                    left = left.saturating_sub(weight);
-                    is_it
+                    let is_chosen = remaining <= weight;
+                    remaining = remaining.saturating_sub(weight);
+                    is_chosen
                 };
-                records.iter().position(is_it).unwrap_or_default()
+                records.iter().position(is_chosen).unwrap_or_default()
             }
         };
-        ordered.push(records.remove(at));
+        ordered.push(records.remove(index));
     }
     ordered
 }
@@ -340,8 +358,9 @@ fn in_order(mut records: Vec<Record>, mut random: impl FnMut(u32) -> u32) -> Vec
 async fn address(host: &str, port: u16) -> io::Result<SocketAddr> {
     let found = resolve(host, port).await?;
     let v4 = found.iter().find(|address| address.is_ipv4());
-    let first = v4.or(found.first()).copied();
-    first.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no such host"))
+    v4.or(found.first())
+        .copied()
+        .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no such host"))
 }
 
 #[cfg(test)]
@@ -358,14 +377,14 @@ mod tests {
     }
 
     #[test]
-    fn services_have_etcds_names() {
-        assert_eq!(service(SERVERS, "", "https"), "etcd-server-ssl");
-        assert_eq!(service(SERVERS, "x", "https"), "etcd-server-ssl-x");
-        assert_eq!(service(CLIENTS, "x", "http"), "etcd-client-x");
+    fn service_names_match_etcd() {
+        assert_eq!(service(SERVER_SERVICE, "", "https"), "etcd-server-ssl");
+        assert_eq!(service(SERVER_SERVICE, "x", "https"), "etcd-server-ssl-x");
+        assert_eq!(service(CLIENT_SERVICE, "x", "http"), "etcd-client-x");
     }
 
     #[test]
-    fn records_come_by_priority_and_by_weight() {
+    fn records_are_ordered_by_priority_and_weight() {
         let records = vec![
             record("c.", 20, 5),
             record("a.", 10, 0),
@@ -377,16 +396,16 @@ mod tests {
                 .map(|record| record.target.as_str())
                 .collect()
         };
-        let greatest = in_order(records.clone(), |below| below - 1);
+        let greatest = order_records(records.clone(), |below| below - 1);
         assert_eq!(names(greatest), "b.a.c.");
-        assert_eq!(names(in_order(records, |_| 0)), "a.b.c.");
+        assert_eq!(names(order_records(records, |_| 0)), "a.b.c.");
         let equal = vec![record("b.", 0, 0), record("a.", 0, 0)];
-        let unchanged = in_order(equal, |_| panic!("nothing is left to chance"));
+        let unchanged = order_records(equal, |_| panic!("nothing is left to chance"));
         assert_eq!(names(unchanged), "b.a.");
     }
 
     #[tokio::test]
-    async fn a_name_is_found_with_its_dot() {
+    async fn host_resolves_with_trailing_dot() {
         assert!(address("127.0.0.1", 5).await.unwrap().is_ipv4());
         assert_eq!(
             address("localhost.", 5).await.unwrap(),
@@ -397,19 +416,22 @@ mod tests {
 
     /// A lookup times out if the name server never responds.
     #[tokio::test]
-    async fn a_silent_name_server_is_an_error() {
+    async fn unresponsive_name_server_times_out() {
         let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let mut server = NameServerConfig::udp(IpAddr::V4(Ipv4Addr::LOCALHOST));
-        for how in &mut server.connections {
-            how.port = silent.local_addr().unwrap().port();
+        for connection in &mut server.connections {
+            connection.port = silent.local_addr().unwrap().port();
         }
         let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
         let mut options = ResolverOpts::default();
         options.timeout = std::time::Duration::from_millis(20);
         options.attempts = 1;
-        let resolver = Resolver::of(config, options).unwrap();
-        let error = resolver.lookup_members("example.com", "", "a", &[]).await;
-        let error = error.unwrap_err().to_string();
+        let resolver = Resolver::new(config, options).unwrap();
+        let error = resolver
+            .lookup_members("example.com", "", "a", &[])
+            .await
+            .unwrap_err()
+            .to_string();
         let address = silent.local_addr().unwrap();
         let expected = |service: &str| {
             format!(

@@ -128,7 +128,7 @@ enum Incoming {
 impl Connection {
     /// Begins a connection. Its output has the server's preface.
     pub fn new(settings: Settings, now: Instant) -> Self {
-        let mut own = Vec::new();
+        let mut payload = Vec::new();
         for (id, value) in [
             (
                 setting::MAX_CONCURRENT_STREAMS,
@@ -137,13 +137,15 @@ impl Connection {
             (setting::INITIAL_WINDOW_SIZE, STREAM_WINDOW),
             (setting::MAX_HEADER_LIST_SIZE, MAX_LIST_BYTES as u32),
         ] {
-            own.extend(id.to_be_bytes());
-            own.extend(value.to_be_bytes());
+            payload.extend(id.to_be_bytes());
+            payload.extend(value.to_be_bytes());
         }
+
         let mut output = Output::default();
-        output.push_frame(kind::SETTINGS, 0, 0, &own);
+        output.push_frame(kind::SETTINGS, 0, 0, &payload);
         let increment = CONNECTION_WINDOW - DEFAULT_WINDOW;
         output.push_frame(kind::WINDOW_UPDATE, 0, 0, &increment.to_be_bytes());
+
         Self {
             settings,
             phase: Phase::Open,
@@ -244,8 +246,10 @@ impl Connection {
     }
 
     fn close_if_done(&mut self, id: u32) {
-        let ended = self.streams.get(&id);
-        let ended = ended.filter(|stream| stream.is_response_ended);
+        let ended = self
+            .streams
+            .get(&id)
+            .filter(|stream| stream.is_response_ended);
         match ended.map(|stream| stream.request) {
             Some(Incoming::Ended) => _ = self.remove(id),
             Some(Incoming::Discarded) => self.reset(id, ErrorCode::NoError),

@@ -60,10 +60,11 @@ where
         needs_flush: false,
         small_bytes: 0,
     };
+
     let mut stop = pin!(stop);
     let mut is_stopping = false;
     // The driver yields by itself. Tokio's budget would cut a batch of calls at an arbitrary point.
-    let ended = unconstrained(poll_fn(|cx| {
+    let reason = unconstrained(poll_fn(|cx| {
         if !is_stopping && stop.as_mut().poll(cx).is_ready() {
             is_stopping = true;
             driver.connection.shut_down();
@@ -71,6 +72,7 @@ where
         driver.poll(cx)
     }))
     .await?;
+
     let Driver {
         stream,
         mut connection,
@@ -78,19 +80,19 @@ where
         ..
     } = driver;
     drop(calls);
-    if ended != Ended::ByClient {
+    if reason != CloseReason::ClosedByClient {
         // The client may be gone already.
         let _ = timeout(CLOSE_TIMEOUT, close(stream, connection.output())).await;
     }
-    match ended {
-        Ended::ByClient | Ended::Drained => Ok(()),
-        Ended::Failed(error) => Err(io::Error::other(error)),
+    match reason {
+        CloseReason::ClosedByClient | CloseReason::Drained => Ok(()),
+        CloseReason::Failed(error) => Err(io::Error::other(error)),
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ended {
-    ByClient,
+enum CloseReason {
+    ClosedByClient,
     Drained,
     Failed(ProtocolError),
 }
@@ -108,30 +110,32 @@ struct Driver<T, S: Service> {
 }
 
 impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Driver<T, S> {
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Ended>> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<CloseReason>> {
         self.calls.signals().unpark();
         for _ in 0..MAX_TURNS {
             let now = Instant::now().into_std();
             let read = match self.read(cx, now)? {
-                Read::Ended(ended) => return Poll::Ready(Ok(ended)),
+                ReadOutcome::Closed(reason) => return Poll::Ready(Ok(reason)),
                 read => read,
             };
             if self.timer.is_elapsed()
                 && let Err(error) = self.connection.tick(now)
             {
-                return Poll::Ready(Ok(Ended::Failed(error)));
+                return Poll::Ready(Ok(CloseReason::Failed(error)));
             }
+
             self.calls.run(&mut self.connection, now);
             if let Err(error) = self.count_small_responses() {
-                return Poll::Ready(Ok(Ended::Failed(error)));
+                return Poll::Ready(Ok(CloseReason::Failed(error)));
             }
             self.write(cx)?;
             if self.connection.is_drained() && self.connection.output().is_empty() {
-                return Poll::Ready(Ok(Ended::Drained));
+                return Poll::Ready(Ok(CloseReason::Drained));
             }
+
             let has_more = match read {
-                Read::Clogged => !self.connection.output().is_clogged(),
-                read => read == Read::Full,
+                ReadOutcome::Backlogged => !self.connection.output().is_backlogged(),
+                read => read == ReadOutcome::BufferFull,
             };
             if !has_more
                 && !self.connection.can_send_queued()
@@ -145,23 +149,24 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Driver<T, S> {
         Poll::Pending
     }
 
-    fn read(&mut self, cx: &mut Context<'_>, now: std::time::Instant) -> io::Result<Read> {
-        if self.connection.output().is_clogged() {
-            return Ok(Read::Clogged);
+    fn read(&mut self, cx: &mut Context<'_>, now: std::time::Instant) -> io::Result<ReadOutcome> {
+        if self.connection.output().is_backlogged() {
+            return Ok(ReadOutcome::Backlogged);
         }
         let mut bytes = [MaybeUninit::uninit(); READ_BYTES];
         let mut buffer = ReadBuf::uninit(&mut bytes);
         let read = loop {
             let before = buffer.filled().len();
             match Pin::new(&mut self.stream).poll_read(cx, &mut buffer)? {
-                Poll::Pending => break Read::All,
+                Poll::Pending => break ReadOutcome::Exhausted,
                 Poll::Ready(()) if buffer.filled().len() == before => {
-                    break Read::Ended(Ended::ByClient);
+                    break ReadOutcome::Closed(CloseReason::ClosedByClient);
                 }
-                Poll::Ready(()) if buffer.remaining() == 0 => break Read::Full,
+                Poll::Ready(()) if buffer.remaining() == 0 => break ReadOutcome::BufferFull,
                 Poll::Ready(()) => {}
             }
         };
+
         if buffer.filled().is_empty() {
             return Ok(read);
         }
@@ -170,9 +175,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Driver<T, S> {
             .connection
             .receive(buffer.filled(), now, |id, event| calls.handle(id, event));
         Ok(match (received, read) {
-            (Err(error), _) => Read::Ended(Ended::Failed(error)),
+            (Err(error), _) => ReadOutcome::Closed(CloseReason::Failed(error)),
             // Requests that precede the end get their turn first. The next read reports the end again.
-            (Ok(()), Read::Ended(_)) => Read::Full,
+            (Ok(()), ReadOutcome::Closed(_)) => ReadOutcome::BufferFull,
             (Ok(()), read) => read,
         })
     }
@@ -184,9 +189,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Driver<T, S> {
         if bytes == 0 && before == 0 {
             return Ok(());
         }
-        let all = self.calls.service().count_small_responses(bytes);
+        let total = self.calls.service().count_small_responses(bytes);
         self.connection
-            .set_small_bytes_elsewhere(all.saturating_sub(bytes));
+            .set_small_bytes_elsewhere(total.saturating_sub(bytes));
         if bytes > before {
             self.connection.check_small_responses()?;
         }
@@ -217,14 +222,14 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Driver<T, S> {
 
 /// How a turn's read ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Read {
+enum ReadOutcome {
     /// The task is woken when there is more.
-    All,
+    Exhausted,
     /// There may be more.
-    Full,
+    BufferFull,
     /// The client must read first.
-    Clogged,
-    Ended(Ended),
+    Backlogged,
+    Closed(CloseReason),
 }
 
 /// Writes and flushes the output.
@@ -236,8 +241,8 @@ fn poll_write_all<T: AsyncWrite + Unpin>(
     while !output.is_empty() {
         let mut slices = [IoSlice::new(&[]); WRITE_SLICES];
         let mut count = 0;
-        for (place, slice) in slices.iter_mut().zip(output.slices()) {
-            *place = slice;
+        for (slot, slice) in slices.iter_mut().zip(output.slices()) {
+            *slot = slice;
             count += 1;
         }
         let stream = Pin::new(&mut *stream);

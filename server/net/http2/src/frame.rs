@@ -115,11 +115,13 @@ impl Header {
         if !self.has(flag::PADDED) {
             return Ok(payload);
         }
-        let stripped = payload.split_first().and_then(|(padding, rest)| {
-            let length = rest.len().checked_sub(usize::from(*padding))?;
-            Some(&rest[..length])
-        });
-        stripped.ok_or(ErrorCode::Protocol.because("padding is longer than its frame"))
+        payload
+            .split_first()
+            .and_then(|(padding, rest)| {
+                let length = rest.len().checked_sub(usize::from(*padding))?;
+                Some(&rest[..length])
+            })
+            .ok_or(ErrorCode::Protocol.because("padding is longer than its frame"))
     }
 }
 

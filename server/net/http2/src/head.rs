@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_beyond_the_limit_is_not_kept() {
+    fn oversized_header_list_is_not_stored() {
         let value = "v".repeat(4000);
         let head = head(&GET, &[("x", &value[..]); 1000]);
         assert_eq!(head.verdict(), Verdict::TooLarge);

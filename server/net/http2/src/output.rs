@@ -14,7 +14,7 @@ const MAX_BYTES: usize = 512 << 10;
 /// The same for the bytes that were copied. The memory of the others is counted by their receipts.
 const MAX_COPIED_BYTES: usize = 128 << 10;
 /// Replies to control frames and headers are always added. Beyond this, the client is not read until it reads.
-const CLOGGED_BYTES: usize = 2 * MAX_COPIED_BYTES;
+const BACKLOG_BYTES: usize = 2 * MAX_COPIED_BYTES;
 /// Shorter payloads are copied.
 const MIN_SHARED_BYTES: usize = 4 << 10;
 /// Capacity that an idle connection keeps.
@@ -50,8 +50,8 @@ impl Output {
     }
 
     /// Whether the client must read before more of its input is taken.
-    pub fn is_clogged(&self) -> bool {
-        self.copied_bytes() >= CLOGGED_BYTES
+    pub fn is_backlogged(&self) -> bool {
+        self.copied_bytes() >= BACKLOG_BYTES
     }
 
     /// The waiting bytes, in order. No slice is empty.
@@ -62,8 +62,10 @@ impl Output {
             [&self.copied[before], &shared.bytes[..]]
         });
         let last = self.shared.back().map_or(self.start, |last| last.position);
-        let all = pairs.chain([&self.copied[last..]]);
-        all.filter(|slice| !slice.is_empty()).map(IoSlice::new)
+        pairs
+            .chain([&self.copied[last..]])
+            .filter(|slice| !slice.is_empty())
+            .map(IoSlice::new)
     }
 
     /// Removes bytes that were written.
@@ -151,16 +153,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_is_written_in_order_whatever_the_socket_takes() {
-        for step in [7, 4096, 4105, 50_000, 1 << 20] {
-            let (mut output, mut expected, mut written) =
-                (Output::default(), Vec::new(), Vec::new());
+    fn partial_writes_preserve_order() {
+        for write_size in [7, 4096, 4105, 50_000, 1 << 20] {
+            let mut output = Output::default();
+            let mut expected = Vec::new();
+            let mut written = Vec::new();
             let mut write = |output: &mut Output| {
                 let waiting = output.slices().flat_map(|slice| slice.to_vec());
-                let taken: Vec<u8> = waiting.take(step).collect();
+                let taken: Vec<u8> = waiting.take(write_size).collect();
                 output.advance(taken.len());
                 written.extend(taken);
             };
+
             let lengths = [0, 3000, 4096, 16_384, 1, 4000, 3999].into_iter().cycle();
             for (n, length) in lengths.take(100).enumerate() {
                 let header = Header {
@@ -176,10 +180,11 @@ mod tests {
                 assert_eq!(data.len(), 1);
                 write(&mut output);
             }
+
             while !output.is_empty() {
                 write(&mut output);
             }
-            assert!(written == expected, "{step}");
+            assert!(written == expected, "{write_size}");
             assert!(output.copied.capacity() <= IDLE_BYTES && output.shared.is_empty());
         }
     }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Full, Limited, combinators::UnsyncBoxBody};
 use hyper::body::Incoming;
-use hyper_util::{client::legacy::Client as Legacy, rt::TokioExecutor};
+use hyper_util::{client::legacy::Client as HttpClient, rt::TokioExecutor};
 use prost::Message;
 use proto::{
     etcdserverpb::{
@@ -74,7 +74,7 @@ pub(crate) fn engine_format(headers: &http::HeaderMap) -> Option<u32> {
 /// Makes calls to other members.
 #[derive(Clone)]
 pub struct Client {
-    http: Legacy<Connector, RequestBody>,
+    http: HttpClient<Connector, RequestBody>,
 }
 
 impl Client {
@@ -83,7 +83,7 @@ impl Client {
     pub fn new(tls: Arc<Tls>, write_timeout: Duration, local: Option<IpAddr>) -> Self {
         // etcd closes idle peer connections after five seconds. With a shorter time here, a closing connection is never
         // reused.
-        let http = Legacy::builder(TokioExecutor::new())
+        let http = HttpClient::builder(TokioExecutor::new())
             .pool_idle_timeout(Duration::from_secs(3))
             .build(Connector::new(tls, write_timeout, local));
         Self { http }
@@ -93,8 +93,9 @@ impl Client {
         &self,
         request: Request<RequestBody>,
     ) -> Result<Response<Incoming>, String> {
-        let sent = tokio::time::timeout(CALL_TIMEOUT, self.send_without_timeout(request)).await;
-        sent.map_err(|_| "no answer in time".to_owned())?
+        tokio::time::timeout(CALL_TIMEOUT, self.send_without_timeout(request))
+            .await
+            .map_err(|_| "no answer in time".to_owned())?
     }
 
     /// The same without a timeout: the caller must limit it.
@@ -122,11 +123,11 @@ impl Client {
         path: &str,
         body: Vec<u8>,
     ) -> Result<(StatusCode, http::HeaderMap, Bytes), String> {
-        self.call_as(method, url, path, body, None).await
+        self.call_with_token(method, url, path, body, None).await
     }
 
     /// The same on behalf of a client, with the token that it sent to this member.
-    async fn call_as(
+    async fn call_with_token(
         &self,
         method: Method,
         url: &str,
@@ -141,13 +142,15 @@ impl Client {
         if let Some(token) = token {
             request = request.header(http::header::AUTHORIZATION, token);
         }
-        let request = request.body(full_body(body));
-        let request = request.map_err(|error| format!("{url}: {error}"))?;
+        let request = request
+            .body(full_body(body))
+            .map_err(|error| format!("{url}: {error}"))?;
         let (head, body) = self.send(request).await?.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect();
-        let body = tokio::time::timeout(CALL_TIMEOUT, body).await;
-        let body = body.map_err(|_| format!("{url}: no answer in time"))?;
-        let body = body.map_err(|error| format!("{url}: {error}"))?;
+        let body = tokio::time::timeout(CALL_TIMEOUT, body)
+            .await
+            .map_err(|_| format!("{url}: no answer in time"))?
+            .map_err(|error| format!("{url}: {error}"))?;
         Ok((head.status, head.headers, body.to_bytes()))
     }
 
@@ -156,24 +159,26 @@ impl Client {
     /// # Errors
     /// Why none answered.
     pub async fn members(&self, urls: &[String]) -> Result<(u64, Vec<Member>), String> {
-        let mut failed = "no peer URL to ask".to_owned();
+        let mut last_error = "no peer URL to ask".to_owned();
         for url in urls {
-            match self.members_of(url).await {
-                Ok(found) => return Ok(found),
-                Err(error) => failed = error,
+            match self.fetch_members(url).await {
+                Ok(members) => return Ok(members),
+                Err(error) => last_error = error,
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 
-    async fn members_of(&self, url: &str) -> Result<(u64, Vec<Member>), String> {
+    async fn fetch_members(&self, url: &str) -> Result<(u64, Vec<Member>), String> {
         let (status, headers, body) = self.call(Method::GET, url, "/members", Vec::new()).await?;
         if status != StatusCode::OK {
             return Err(format!("{url}/members: {status}"));
         }
-        let id = headers.get(CLUSTER_ID).and_then(|id| id.to_str().ok());
-        let id = id.and_then(|id| u64::from_str_radix(id, 16).ok());
-        let id = id.ok_or_else(|| format!("{url}/members: no cluster ID in the answer"))?;
+        let id = headers
+            .get(CLUSTER_ID)
+            .and_then(|id| id.to_str().ok())
+            .and_then(|id| u64::from_str_radix(id, 16).ok())
+            .ok_or_else(|| format!("{url}/members: no cluster ID in the answer"))?;
         let members =
             serde_json::from_slice(&body).map_err(|error| format!("{url}/members: {error}"))?;
         Ok((id, members))
@@ -189,12 +194,12 @@ impl Client {
         self.fetch_version(urls, "etcdcluster").await
     }
 
-    async fn fetch_version(&self, urls: &[String], of: &str) -> Option<Version> {
+    async fn fetch_version(&self, urls: &[String], field: &str) -> Option<Version> {
         for url in urls {
-            let answer = self.call(Method::GET, url, "/version", Vec::new());
-            if let Ok((StatusCode::OK, _, body)) = answer.await
+            let response = self.call(Method::GET, url, "/version", Vec::new());
+            if let Ok((StatusCode::OK, _, body)) = response.await
                 && let Ok(json) = serde_json::from_slice::<serde_json::Value>(&body)
-                && let Some(version) = json[of].as_str()
+                && let Some(version) = json[field].as_str()
                 && let Ok(version) = version.parse()
             {
                 return Some(version);
@@ -207,8 +212,8 @@ impl Client {
     pub async fn probe(&self, urls: &[String]) -> Option<Probe> {
         for url in urls {
             let began = Instant::now();
-            let answer = self.call(Method::GET, url, "/raft/probing", Vec::new());
-            if let Ok((StatusCode::OK, headers, body)) = answer.await
+            let response = self.call(Method::GET, url, "/raft/probing", Vec::new());
+            if let Ok((StatusCode::OK, headers, body)) = response.await
                 && let Ok(json) = serde_json::from_slice::<serde_json::Value>(&body)
                 && let Some(now) = json["Now"].as_str()
             {
@@ -234,7 +239,7 @@ impl Client {
     ) -> Result<Vec<Member>, Error> {
         for url in urls {
             let path = format!("/members/promote/{id}");
-            let call = self.call_as(Method::POST, url, &path, Vec::new(), token);
+            let call = self.call_with_token(Method::POST, url, &path, Vec::new(), token);
             let Ok((status, _, body)) = call.await else {
                 continue;
             };
@@ -244,11 +249,11 @@ impl Client {
             // An error is recognized by its text, as etcd's own members do.
             let text = String::from_utf8_lossy(&body).trim().to_owned();
             // One error's text can contain another's, so the longest match wins.
-            let known = Error::ALL
+            let matching = Error::ALL
                 .iter()
-                .filter(|error| text.contains(error.text()));
-            let known = known.max_by_key(|error| error.text().len());
-            return Err(known.copied().unwrap_or(Error::Unhealthy));
+                .filter(|error| text.contains(error.text()))
+                .max_by_key(|error| error.text().len());
+            return Err(matching.copied().unwrap_or(Error::Unhealthy));
         }
         Err(Error::NoLeader)
     }
@@ -290,8 +295,9 @@ impl Client {
             let call = self.call(Method::POST, url, "/leases/internal", request.clone());
             match call.await {
                 Ok((StatusCode::OK, _, body)) => {
-                    let response = LeaseInternalResponse::decode(body).ok();
-                    let response = response.and_then(|r| r.lease_time_to_live_response);
+                    let response = LeaseInternalResponse::decode(body)
+                        .ok()
+                        .and_then(|r| r.lease_time_to_live_response);
                     return response.ok_or(Error::Unhealthy);
                 }
                 Ok((StatusCode::NOT_FOUND, ..)) => return Err(Error::LeaseNotFound),

@@ -13,9 +13,9 @@ use proto::raftpb::{Entry, Message, MessageType};
 const MAX_FRAME_BYTES: u64 = 512 << 20;
 const LINK_HEARTBEAT: u8 = 0;
 const ENTRIES: u8 = 1;
-const WHOLE: u8 = 2;
+const FULL_MESSAGE: u8 = 2;
 /// Bytes of a length.
-const LENGTH: usize = 8;
+const LENGTH_BYTES: usize = 8;
 
 /// Which of the two streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl Stream {
     }
 
     /// The stream that a message goes through.
-    pub fn of(message: &Message) -> Self {
+    pub fn for_message(message: &Message) -> Self {
         if message.r#type == Some(MessageType::MsgApp as i32) {
             Self::Append
         } else {
@@ -58,9 +58,9 @@ impl Stream {
     /// A message as a frame.
     pub fn encode(self, message: &Message) -> Bytes {
         let length = message.encoded_len();
-        let mut frame = Vec::with_capacity(1 + LENGTH + length);
+        let mut frame = Vec::with_capacity(1 + LENGTH_BYTES + length);
         if self == Self::Append {
-            frame.put_u8(WHOLE);
+            frame.put_u8(FULL_MESSAGE);
         }
         frame.put_u64(length as u64);
         message.encode_raw(&mut frame);
@@ -90,14 +90,14 @@ pub struct Decoder {
     term: u64,
     index: u64,
     /// A partly received frame of entries.
-    begun: Option<PartialFrame>,
+    partial: Option<PartialFrame>,
 }
 
 /// A frame of entries that has begun.
 #[derive(Default)]
 struct PartialFrame {
     /// Entries that are still to come.
-    left: u64,
+    remaining_entries: u64,
     entries: Vec<Entry>,
     /// The size of the entries so far.
     bytes: u64,
@@ -113,7 +113,7 @@ impl Decoder {
             buffer: BytesMut::new(),
             term: 0,
             index: 0,
-            begun: None,
+            partial: None,
         }
     }
 
@@ -124,7 +124,7 @@ impl Decoder {
     pub fn feed(&mut self, bytes: &[u8]) -> Result<Vec<Message>, String> {
         self.buffer.extend_from_slice(bytes);
         let mut messages = Vec::new();
-        while let Some(frame) = self.next()? {
+        while let Some(frame) = self.next_frame()? {
             if let Frame::Message(message) = frame
                 && !is_heartbeat(&message)
             {
@@ -134,59 +134,67 @@ impl Decoder {
         Ok(messages)
     }
 
-    fn next(&mut self) -> Result<Option<Frame>, String> {
+    fn next_frame(&mut self) -> Result<Option<Frame>, String> {
         if self.stream == Stream::Message {
             let Some(length) = self.length_at(0)? else {
                 return Ok(None);
             };
-            return self.take_frame(LENGTH, length).map(Some).or_else(wait);
+            return self
+                .take_frame(LENGTH_BYTES, length)
+                .map(Some)
+                .or_else(wait_if_incomplete);
         }
-        if self.begun.is_some() {
-            return self.entries();
+
+        if self.partial.is_some() {
+            return self.read_entries();
         }
+
         match self.buffer.first() {
             None => Ok(None),
             Some(&LINK_HEARTBEAT) => {
                 self.buffer.advance(1);
                 Ok(Some(Frame::Heartbeat))
             }
-            Some(&WHOLE) => match self.length_at(1)? {
-                Some(length) => self.take_frame(1 + LENGTH, length).map(Some).or_else(wait),
+            Some(&FULL_MESSAGE) => match self.length_at(1)? {
+                Some(length) => self
+                    .take_frame(1 + LENGTH_BYTES, length)
+                    .map(Some)
+                    .or_else(wait_if_incomplete),
                 None => Ok(None),
             },
             Some(&ENTRIES) => {
-                let Some(mut count) = self.buffer.get(1..1 + LENGTH) else {
+                let Some(mut count) = self.buffer.get(1..1 + LENGTH_BYTES) else {
                     return Ok(None);
                 };
-                self.begun = Some(PartialFrame {
-                    left: count.get_u64(),
+                self.partial = Some(PartialFrame {
+                    remaining_entries: count.get_u64(),
                     ..PartialFrame::default()
                 });
-                self.buffer.advance(1 + LENGTH);
-                self.entries()
+                self.buffer.advance(1 + LENGTH_BYTES);
+                self.read_entries()
             }
             Some(kind) => Err(format!("an append frame of unknown kind {kind}")),
         }
     }
 
-    fn length_at(&self, at: usize) -> Result<Option<usize>, String> {
-        let Some(bytes) = self.buffer.get(at..at + LENGTH) else {
+    fn length_at(&self, offset: usize) -> Result<Option<usize>, String> {
+        let Some(mut bytes) = self.buffer.get(offset..offset + LENGTH_BYTES) else {
             return Ok(None);
         };
-        let mut bytes = bytes;
         match bytes.get_u64() {
             length if length > MAX_FRAME_BYTES => Err(format!("a frame of {length} bytes")),
             length => Ok(Some(length as usize)),
         }
     }
 
-    fn take_frame(&mut self, head: usize, length: usize) -> Result<Frame, Incomplete> {
-        if self.buffer.len() < head + length {
-            return Err(Incomplete::More);
+    fn take_frame(&mut self, header_length: usize, length: usize) -> Result<Frame, FrameError> {
+        if self.buffer.len() < header_length + length {
+            return Err(FrameError::Incomplete);
         }
-        self.buffer.advance(head);
+        self.buffer.advance(header_length);
         let body = self.buffer.split_to(length).freeze();
-        let message = Message::decode(body).map_err(|error| Incomplete::Bad(error.to_string()))?;
+        let message =
+            Message::decode(body).map_err(|error| FrameError::Invalid(error.to_string()))?;
         if self.stream == Stream::Append {
             self.term = message.log_term.unwrap_or_default();
             self.index = message.index.unwrap_or_default();
@@ -200,32 +208,38 @@ impl Decoder {
 
     /// Entries that continue the last frame, then the commit index. Each entry is decoded when it is complete, so a
     /// frame that arrives in many pieces is parsed only once.
-    fn entries(&mut self) -> Result<Option<Frame>, String> {
-        while let Some(begun) = self.begun.as_ref().filter(|begun| begun.left > 0) {
+    fn read_entries(&mut self) -> Result<Option<Frame>, String> {
+        while let Some(partial) = self
+            .partial
+            .as_ref()
+            .filter(|partial| partial.remaining_entries > 0)
+        {
             let Some(length) = self.length_at(0)? else {
                 return Ok(None);
             };
-            let bytes = begun.bytes + (length + size_of::<Entry>()) as u64;
+            let bytes = partial.bytes + (length + size_of::<Entry>()) as u64;
             if bytes > MAX_FRAME_BYTES {
                 return Err(format!("a frame of more than {MAX_FRAME_BYTES} bytes"));
             }
-            if self.buffer.len() < LENGTH + length {
+            if self.buffer.len() < LENGTH_BYTES + length {
                 return Ok(None);
             }
-            self.buffer.advance(LENGTH);
+            self.buffer.advance(LENGTH_BYTES);
             let body = self.buffer.split_to(length).freeze();
             let entry = Entry::decode(body).map_err(|error| error.to_string())?;
-            if let Some(begun) = &mut self.begun {
-                begun.entries.push(entry);
-                begun.bytes = bytes;
-                begun.left -= 1;
+            if let Some(partial) = &mut self.partial {
+                partial.entries.push(entry);
+                partial.bytes = bytes;
+                partial.remaining_entries -= 1;
             }
         }
-        let Some(mut commit) = self.buffer.get(..LENGTH) else {
+
+        let Some(mut commit) = self.buffer.get(..LENGTH_BYTES) else {
             return Ok(None);
         };
         let commit = commit.get_u64();
-        self.buffer.advance(LENGTH);
+        self.buffer.advance(LENGTH_BYTES);
+
         let message = Message {
             r#type: Some(MessageType::MsgApp as i32),
             from: Some(self.from),
@@ -234,7 +248,7 @@ impl Decoder {
             log_term: Some(self.term),
             index: Some(self.index),
             commit: Some(commit),
-            entries: self.begun.take().unwrap_or_default().entries,
+            entries: self.partial.take().unwrap_or_default().entries,
             ..Message::default()
         };
         if let Some(last) = message.entries.last() {
@@ -249,16 +263,16 @@ enum Frame {
     Heartbeat,
 }
 
-enum Incomplete {
-    More,
-    Bad(String),
+enum FrameError {
+    Incomplete,
+    Invalid(String),
 }
 
 /// An incomplete frame waits; a bad one ends the stream.
-fn wait(incomplete: Incomplete) -> Result<Option<Frame>, String> {
-    match incomplete {
-        Incomplete::More => Ok(None),
-        Incomplete::Bad(error) => Err(error),
+fn wait_if_incomplete(error: FrameError) -> Result<Option<Frame>, String> {
+    match error {
+        FrameError::Incomplete => Ok(None),
+        FrameError::Invalid(error) => Err(error),
     }
 }
 
@@ -273,6 +287,7 @@ fn is_heartbeat(message: &Message) -> bool {
 mod tests {
     use super::*;
 
+    /// An append from member 2 to member 1. Each entry is its term and its index.
     fn append(term: u64, index: u64, entries: &[(u64, u64)], commit: u64) -> Message {
         Message {
             r#type: Some(MessageType::MsgApp as i32),
@@ -296,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_through_in_any_pieces() {
+    fn messages_decode_at_any_chunk_size() {
         for stream in Stream::BOTH {
             let messages = [append(3, 7, &[(3, 8), (3, 9)], 7), append(3, 9, &[], 9)];
             let mut bytes = stream.heartbeat().to_vec();
@@ -306,21 +321,22 @@ mod tests {
             }
             for piece in [1, 2, 7, 1000] {
                 let mut decoder = Decoder::new(stream, 1, 2);
-                let mut found = Vec::new();
+                let mut decoded = Vec::new();
                 for piece in bytes.chunks(piece) {
-                    found.extend(decoder.feed(piece).unwrap());
+                    decoded.extend(decoder.feed(piece).unwrap());
                 }
-                assert_eq!(found, messages, "{stream:?} in pieces of {piece}");
+                assert_eq!(decoded, messages, "{stream:?} in pieces of {piece}");
             }
         }
     }
 
     #[test]
-    fn entries_go_on_where_the_last_frame_ended() {
+    fn entries_frame_continues_previous_frame() {
         let first = append(3, 7, &[(3, 8)], 7);
         let second = append(3, 8, &[(3, 9), (3, 10)], 8);
         let mut bytes = Stream::Append.encode(&first).to_vec();
         bytes.push(ENTRIES);
+        // The number of entries, each entry with its length, and the commit index.
         bytes.extend(2u64.to_be_bytes());
         for entry in &second.entries {
             let entry = entry.encode_to_vec();
@@ -330,27 +346,28 @@ mod tests {
         bytes.extend(8u64.to_be_bytes());
         for piece in [1, 5, 1000] {
             let mut decoder = Decoder::new(Stream::Append, 1, 2);
-            let mut found = Vec::new();
+            let mut decoded = Vec::new();
             for piece in bytes.chunks(piece) {
-                found.extend(decoder.feed(piece).unwrap());
+                decoded.extend(decoder.feed(piece).unwrap());
             }
-            assert_eq!(found, [first.clone(), second.clone()]);
+            assert_eq!(decoded, [first.clone(), second.clone()]);
         }
     }
 
     #[test]
-    fn the_link_heartbeat_is_etcds() {
+    fn link_heartbeat_matches_etcd() {
         let heartbeat = Stream::Message.heartbeat();
         assert_eq!(&heartbeat[..], b"\0\0\0\0\0\0\0\x02\x08\x08");
         assert_eq!(&Stream::Append.heartbeat()[..], b"\0");
     }
 
     #[test]
-    fn what_is_no_frame_ends_the_stream() {
+    fn invalid_frame_ends_stream() {
         let check = |stream, bytes: &[u8]| {
             let mut decoder = Decoder::new(stream, 1, 2);
             assert!(decoder.feed(bytes).is_err(), "{bytes:?}");
         };
+        // An unknown kind, a frame that is too long, and two messages that cannot be decoded.
         check(Stream::Append, b"\x07");
         check(Stream::Message, b"\xff\xff\xff\xff\xff\xff\xff\xff");
         check(Stream::Message, b"\0\0\0\0\0\0\0\x02\xff\xff");
@@ -362,15 +379,15 @@ mod tests {
     }
 
     #[test]
-    fn no_number_of_empty_entries_takes_more_than_a_frame_may() {
+    fn empty_entries_count_toward_frame_limit() {
         let mut decoder = Decoder::new(Stream::Append, 1, 2);
         decoder
             .feed(b"\x01\xff\xff\xff\xff\xff\xff\xff\xff")
             .unwrap();
-        let begun = decoder.begun.as_mut().unwrap();
-        begun.bytes = MAX_FRAME_BYTES - 2 * size_of::<Entry>() as u64;
-        let fed = decoder.feed(&[0; 2 * LENGTH]);
+        let partial = decoder.partial.as_mut().unwrap();
+        partial.bytes = MAX_FRAME_BYTES - 2 * size_of::<Entry>() as u64;
+        let fed = decoder.feed(&[0; 2 * LENGTH_BYTES]);
         assert_eq!(fed.unwrap(), []);
-        assert!(decoder.feed(&[0; LENGTH]).is_err());
+        assert!(decoder.feed(&[0; LENGTH_BYTES]).is_err());
     }
 }

@@ -88,8 +88,10 @@ fn check_list(files: &[ListedFile]) -> io::Result<()> {
 
 /// Whether it names a file in a folder, and nothing else.
 fn is_plain(name: &str) -> bool {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.starts_with('.') && name.bytes().all(plain)
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    (1..=MAX_NAME_BYTES).contains(&name.len())
+        && !name.starts_with('.')
+        && name.bytes().all(is_allowed)
 }
 
 /// Copies the content of a file, `bytes` long, from the disk to the other member. `pace` is called after each chunk with
@@ -103,12 +105,12 @@ pub fn write_content(
     sink: &mut impl Write,
     mut pace: impl FnMut(Duration),
 ) -> io::Result<()> {
-    let sum = copy(file, bytes, |chunk, took| {
+    let checksum = copy(file, bytes, |chunk, took| {
         sink.write_all(chunk)?;
         pace(took);
         io::Result::Ok(())
     })?;
-    sink.write_all(&sum.to_be_bytes())
+    sink.write_all(&checksum.to_be_bytes())
 }
 
 /// Copies the content of a file, `bytes` long, from the other member to `write`. Returns its CRC-32C.
@@ -120,10 +122,10 @@ pub fn read_content<E: From<io::Error>>(
     bytes: u64,
     mut write: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<u32, E> {
-    let sum = copy(source, bytes, |chunk, _| write(chunk))?;
+    let checksum = copy(source, bytes, |chunk, _| write(chunk))?;
     let expected = u32::from_be_bytes(read_array(source)?);
-    if sum == expected {
-        Ok(sum)
+    if checksum == expected {
+        Ok(checksum)
     } else {
         Err(invalid_data("a file differs from its checksum").into())
     }
@@ -135,17 +137,18 @@ fn copy<E: From<io::Error>>(
     mut write: impl FnMut(&[u8], Duration) -> Result<(), E>,
 ) -> Result<u32, E> {
     let mut chunk = vec![0; bytes.min(CHUNK_BYTES) as usize];
-    let (mut left, mut sum) = (bytes, 0);
-    while left > 0 {
-        let chunk = &mut chunk[..left.min(CHUNK_BYTES) as usize];
+    let mut remaining = bytes;
+    let mut checksum = 0;
+    while remaining > 0 {
+        let chunk = &mut chunk[..remaining.min(CHUNK_BYTES) as usize];
         let began = Instant::now();
         source.read_exact(chunk)?;
         let took = began.elapsed();
-        sum = crc32c::crc32c_append(sum, chunk);
+        checksum = crc32c::crc32c_append(checksum, chunk);
         write(chunk, took)?;
-        left -= chunk.len() as u64;
+        remaining -= chunk.len() as u64;
     }
-    Ok(sum)
+    Ok(checksum)
 }
 
 fn read_array<const N: usize>(source: &mut impl Read) -> io::Result<[u8; N]> {
@@ -168,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn files_travel_with_their_checksums() {
+    fn files_round_trip_with_checksums() {
         let long = vec![7; 3 * CHUNK_BYTES as usize + 5];
         let contents: [&[u8]; 3] = [b"", b"short", &long];
         let names = ["a.sst", "b.sst", "MANIFEST-1"];
@@ -177,7 +180,8 @@ mod tests {
             .zip(contents)
             .map(|(name, content)| listed(name, content.len() as u64))
             .collect();
-        let (mut sent, mut paces) = (Vec::new(), 0);
+        let mut sent = Vec::new();
+        let mut paces = 0;
         write_list(&files, &mut sent).unwrap();
         for mut content in contents {
             let bytes = content.len() as u64;
@@ -188,13 +192,14 @@ mod tests {
         let read = |mut sent: &[u8]| -> io::Result<Vec<Vec<u8>>> {
             let list = read_list(&mut sent)?;
             assert_eq!(list, files);
-            let contents = list.iter().map(|file| {
-                let mut content = Vec::new();
-                let write = |chunk: &[u8]| content.write_all(chunk);
-                read_content(&mut sent, file.bytes, write)?;
-                Ok(content)
-            });
-            contents.collect()
+            list.iter()
+                .map(|file| {
+                    let mut content = Vec::new();
+                    let write = |chunk: &[u8]| content.write_all(chunk);
+                    read_content(&mut sent, file.bytes, write)?;
+                    Ok(content)
+                })
+                .collect()
         };
         assert_eq!(read(&sent).unwrap(), contents);
         assert_eq!(
@@ -207,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_could_do_harm_is_refused() {
+    fn unsafe_file_list_is_refused() {
         let refused = |files: &[ListedFile]| {
             let error = write_list(files, &mut io::sink()).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::InvalidData, "{files:?}");

@@ -92,7 +92,7 @@ impl MemberHash {
         serde_json::to_string(&json).unwrap_or_default()
     }
 
-    fn of_json(json: &[u8]) -> Result<Self, serde_json::Error> {
+    fn from_json(json: &[u8]) -> Result<Self, serde_json::Error> {
         let json: ResponseJson = serde_json::from_slice(json)?;
         Ok(Self {
             current: json.header.revision,
@@ -110,11 +110,11 @@ pub(crate) fn text(error: Error) -> &'static str {
 }
 
 /// Whether a request names another cluster. One that names none is answered, as in etcd.
-pub(crate) fn is_foreign(headers: &HeaderMap, own: &str) -> bool {
-    let named = headers
+pub(crate) fn is_foreign(headers: &HeaderMap, own_cluster_id: &str) -> bool {
+    headers
         .get(CLUSTER_ID)
-        .map(|id| id.to_str().unwrap_or_default());
-    named.is_some_and(|named| !named.is_empty() && named != own)
+        .map(|id| id.to_str().unwrap_or_default())
+        .is_some_and(|named| !named.is_empty() && named != own_cluster_id)
 }
 
 impl Client {
@@ -130,12 +130,12 @@ impl Client {
         revision: i64,
         limit: Duration,
     ) -> Result<MemberHash, HashError> {
-        let mut failed = HashError::NoAnswer("no peer URL to ask".to_owned());
+        let mut last_error = HashError::NoAnswer("no peer URL to ask".to_owned());
         for url in urls {
-            let asked = self.hash_kv_at(cluster_id, url, revision);
-            let answer = tokio::time::timeout(limit, asked).await;
-            let late = || Err(HashError::NoAnswer(format!("{url}: no answer in time")));
-            match answer.unwrap_or_else(|_| late()) {
+            let fetch = self.hash_kv_at(cluster_id, url, revision);
+            let response = tokio::time::timeout(limit, fetch).await;
+            let timed_out = || Err(HashError::NoAnswer(format!("{url}: no answer in time")));
+            match response.unwrap_or_else(|_| timed_out()) {
                 Ok(hash) => return Ok(hash),
                 Err(error) => {
                     tracing::warn!(
@@ -144,11 +144,11 @@ impl Client {
                         %error,
                         "failed hash kv request"
                     );
-                    failed = error;
+                    last_error = error;
                 }
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 
     async fn hash_kv_at(
@@ -166,12 +166,15 @@ impl Client {
             .header(CLUSTER_ID, ids::to_text(cluster_id))
             .body(full_body(body.unwrap_or_default()))
             .map_err(|error| problem(error.to_string()))?;
-        let answer = self.send_without_timeout(request).await.map_err(problem)?;
-        let (head, body) = answer.into_parts();
-        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
-        let body = body.map_err(|error| problem(error.to_string()))?.to_bytes();
+        let response = self.send_without_timeout(request).await.map_err(problem)?;
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, MAX_RESPONSE_BYTES)
+            .collect()
+            .await
+            .map_err(|error| problem(error.to_string()))?
+            .to_bytes();
         parse_response(head.status, &body).map_err(|error| match error {
-            HashError::NoAnswer(why) => problem(why),
+            HashError::NoAnswer(reason) => problem(reason),
             other => other,
         })
     }
@@ -180,7 +183,7 @@ impl Client {
 fn parse_response(status: StatusCode, body: &Bytes) -> Result<MemberHash, HashError> {
     let reason = String::from_utf8_lossy(body);
     match status {
-        StatusCode::OK => MemberHash::of_json(body)
+        StatusCode::OK => MemberHash::from_json(body)
             .map_err(|error| HashError::NoAnswer(format!("not understood: {error}"))),
         StatusCode::BAD_REQUEST if reason.contains(text(Error::Compacted)) => {
             Err(HashError::Compacted)
@@ -200,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_form_is_what_go_writes() {
+    fn json_matches_go_encoding() {
         let hash = MemberHash {
             current: 9,
             hash: 4_000_000_000,
@@ -209,12 +212,12 @@ mod tests {
         };
         let json = r#"{"header":{"revision":9},"hash":4000000000,"compact_revision":-1,"hash_revision":7}"#;
         assert_eq!(hash.to_json(), json);
-        assert_eq!(MemberHash::of_json(json.as_bytes()).unwrap(), hash);
+        assert_eq!(MemberHash::from_json(json.as_bytes()).unwrap(), hash);
         // Zeros are left out, and more than is known may come.
         let sparse = br#"{"header":{"revision":1,"member_id":3},"hash":5}"#;
-        let read = MemberHash::of_json(sparse).unwrap();
+        let read = MemberHash::from_json(sparse).unwrap();
         assert_eq!((read.current, read.hash, read.revision), (1, 5, 0));
-        assert!(MemberHash::of_json(b"404 page not found").is_err());
+        assert!(MemberHash::from_json(b"404 page not found").is_err());
     }
 
     #[test]

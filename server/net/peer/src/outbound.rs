@@ -24,7 +24,7 @@ use crate::codec::Stream;
 /// Bytes that may wait for one connection. Raft itself bounds what it sends ahead to a follower.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// The keepalive interval of an idle stream: etcd closes one that is silent for five seconds.
-const HEARTBEAT: Duration = Duration::from_millis(1600);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1600);
 
 /// The sending end of a stream.
 pub(crate) struct Outbound {
@@ -35,7 +35,7 @@ pub(crate) struct Outbound {
 
 struct AttachedStream {
     frames: mpsc::UnboundedSender<Bytes>,
-    waiting: Arc<AtomicUsize>,
+    queued_bytes: Arc<AtomicUsize>,
 }
 
 impl Outbound {
@@ -50,15 +50,15 @@ impl Outbound {
     /// Attaches a connection; an older one ends.
     pub fn attach(&self) -> Frames {
         let (frames, receiver) = mpsc::unbounded_channel();
-        let waiting = Arc::new(AtomicUsize::new(0));
+        let queued_bytes = Arc::new(AtomicUsize::new(0));
         *self.attached.lock() = Some(AttachedStream {
             frames,
-            waiting: Arc::clone(&waiting),
+            queued_bytes: Arc::clone(&queued_bytes),
         });
         Frames {
             stream: self.stream,
             receiver,
-            waiting,
+            queued_bytes,
             heartbeat: None,
         }
     }
@@ -79,11 +79,13 @@ impl Outbound {
         let Some(connection) = &*attached else {
             return false;
         };
-        if connection.waiting.load(Ordering::Relaxed) > MAX_QUEUED_BYTES {
+        if connection.queued_bytes.load(Ordering::Relaxed) > MAX_QUEUED_BYTES {
             return false;
         }
         let frame = self.stream.encode(message);
-        connection.waiting.fetch_add(frame.len(), Ordering::Relaxed);
+        connection
+            .queued_bytes
+            .fetch_add(frame.len(), Ordering::Relaxed);
         let length = frame.len() as u64;
         let sent = connection.frames.send(frame).is_ok();
         if sent {
@@ -99,7 +101,7 @@ impl Outbound {
 pub(crate) struct Frames {
     stream: Stream,
     receiver: mpsc::UnboundedReceiver<Bytes>,
-    waiting: Arc<AtomicUsize>,
+    queued_bytes: Arc<AtomicUsize>,
     /// Created by the first poll, on the runtime of the connection. That of the handler may shut down earlier, and its
     /// timers then panic.
     heartbeat: Option<Interval>,
@@ -108,7 +110,7 @@ pub(crate) struct Frames {
 impl Frames {
     fn heartbeat(&mut self) -> &mut Interval {
         self.heartbeat.get_or_insert_with(|| {
-            let mut heartbeat = interval(HEARTBEAT);
+            let mut heartbeat = interval(HEARTBEAT_INTERVAL);
             heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
             heartbeat
         })
@@ -121,7 +123,7 @@ impl tokio_stream::Stream for Frames {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         match self.receiver.poll_recv(cx) {
             Poll::Ready(Some(frame)) => {
-                self.waiting.fetch_sub(frame.len(), Ordering::Relaxed);
+                self.queued_bytes.fetch_sub(frame.len(), Ordering::Relaxed);
                 self.heartbeat().reset();
                 Poll::Ready(Some(Ok(frame)))
             }
@@ -142,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_outlives_the_runtime_of_its_handler() {
+    fn stream_outlives_handler_runtime() {
         let runtime = || Builder::new_current_thread().enable_time().build().unwrap();
         let outbound = Outbound::new(Stream::Append);
         let mut frames = runtime().block_on(async { outbound.attach() });

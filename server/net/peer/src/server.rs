@@ -43,7 +43,7 @@ pub(crate) fn router(transport: Arc<Transport>) -> Router {
         .route("/raft", post(handle_message))
         .route("/raft/stream/message/{from}", get(message_stream))
         .route("/raft/stream/msgapp/{from}", get(append_stream))
-        .route("/raft/snapshot", post(take_snapshot))
+        .route("/raft/snapshot", post(receive_snapshot))
         .route("/raft/probing", get(handle_probe))
         .route("/members", get(members))
         .route("/members/promote/{id}", post(promote))
@@ -53,12 +53,19 @@ pub(crate) fn router(transport: Arc<Transport>) -> Router {
         .route("/version", get(version))
         .route("/downgrade/enabled", get(downgrade))
         .layer(DefaultBodyLimit::max(MAX_POST_BYTES))
-        .layer(from_fn_with_state(Arc::clone(&transport), run_elsewhere))
+        .layer(from_fn_with_state(
+            Arc::clone(&transport),
+            run_on_handler_runtime,
+        ))
         .with_state(transport)
 }
 
 /// Runs a handler outside of the runtime of its connection, where it cannot delay heartbeats.
-async fn run_elsewhere(State(transport): Shared, request: Request, next: Next) -> Response {
+async fn run_on_handler_runtime(
+    State(transport): Shared,
+    request: Request,
+    next: Next,
+) -> Response {
     // Dropping the set ends the handler, when the other member has gone.
     let mut handler = JoinSet::new();
     handler.spawn_on(next.run(request), &transport.runtime);
@@ -68,9 +75,12 @@ async fn run_elsewhere(State(transport): Shared, request: Request, next: Next) -
     }
 }
 
-fn text(headers: &HeaderMap, name: &str) -> String {
-    let value = headers.get(name).and_then(|value| value.to_str().ok());
-    value.unwrap_or_default().to_owned()
+fn header_text(headers: &HeaderMap, name: &str) -> String {
+    headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
+        .to_owned()
 }
 
 impl Transport {
@@ -86,9 +96,9 @@ impl Transport {
                 self.error_response(StatusCode::PRECONDITION_FAILED, "incompatible version"),
             );
         }
-        let own = ids::to_text(self.config.cluster_id);
-        let foreign = text(headers, CLUSTER_ID) != own;
-        foreign
+        let own_cluster_id = ids::to_text(self.config.cluster_id);
+        let is_foreign = header_text(headers, CLUSTER_ID) != own_cluster_id;
+        is_foreign
             .then(|| self.error_response(StatusCode::PRECONDITION_FAILED, hashkv::CLUSTER_MISMATCH))
     }
 
@@ -98,30 +108,28 @@ impl Transport {
         if let Some(refusal) = self.check_compatibility(headers) {
             return Some(refusal);
         }
-        let from = u64::from_str_radix(&text(headers, "x-server-from"), 16).ok();
+        let from = u64::from_str_radix(&header_text(headers, "x-server-from"), 16).ok();
         if from.is_some_and(|from| self.handler.is_removed(from)) {
             let reason = "the member has been removed from the cluster";
             return Some(self.error_response(StatusCode::GONE, reason));
         }
-        let to = text(headers, "x-raft-to");
+        let to = header_text(headers, "x-raft-to");
         if !to.is_empty() && to != ids::to_text(self.config.member_id) {
             return Some(self.error_response(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
         }
         if let Some(from) = from.filter(|from| self.peer(*from).is_none()) {
-            self.add_unknown_peer(from, &text(headers, "x-peerurls"));
+            self.add_unknown_peer(from, &header_text(headers, "x-peerurls"));
         }
         None
     }
 
     /// Whether neither member is too old for the other. A member that sends no version counts as etcd 2.0.
     fn is_compatible(&self, headers: &HeaderMap) -> bool {
-        let version = |name| text(headers, name).parse().map(Version::release);
-        let (server, min) = (
-            version("x-server-version"),
-            version("x-min-cluster-version"),
-        );
-        let old_enough = |min| min <= self.config.version.release();
-        server.is_ok_and(|server| server >= self.config.min_version) && min.is_ok_and(old_enough)
+        let version = |name| header_text(headers, name).parse().map(Version::release);
+        let server = version("x-server-version");
+        let min = version("x-min-cluster-version");
+        let is_supported = |min| min <= self.config.version.release();
+        server.is_ok_and(|server| server >= self.config.min_version) && min.is_ok_and(is_supported)
     }
 
     fn stream(self: &Arc<Self>, headers: &HeaderMap, from: &str, stream: Stream) -> Response {
@@ -136,10 +144,10 @@ impl Transport {
         }
         let Some(peer) = self.peer(from) else {
             // The sender retries soon.
-            self.add_unknown_peer(from, &text(headers, "x-peerurls"));
+            self.add_unknown_peer(from, &header_text(headers, "x-peerurls"));
             return self.error_response(StatusCode::NOT_FOUND, "error sender not found");
         };
-        if text(headers, "x-raft-to") != ids::to_text(self.config.member_id) {
+        if header_text(headers, "x-raft-to") != ids::to_text(self.config.member_id) {
             return self.error_response(StatusCode::PRECONDITION_FAILED, "to field mismatch");
         }
         let frames = peer.outbound(stream).attach();
@@ -184,7 +192,7 @@ async fn handle_message(State(transport): Shared, headers: HeaderMap, body: Byte
     }
 }
 
-async fn take_snapshot(State(transport): Shared, headers: HeaderMap, body: Body) -> Response {
+async fn receive_snapshot(State(transport): Shared, headers: HeaderMap, body: Body) -> Response {
     if let Some(refusal) = transport.check_sender(&headers) {
         return refusal;
     }
@@ -216,8 +224,9 @@ async fn members(State(transport): Shared) -> Response {
 }
 
 async fn promote(State(transport): Shared, Path(id): Path<String>, headers: HeaderMap) -> Response {
-    let token = headers.get(header::AUTHORIZATION);
-    let token = token.map(|token| String::from_utf8_lossy(token.as_bytes()).into_owned());
+    let token = headers
+        .get(header::AUTHORIZATION)
+        .map(|token| String::from_utf8_lossy(token.as_bytes()).into_owned());
     let Ok(id) = id.parse() else {
         return (StatusCode::BAD_REQUEST, "invalid member ID\n").into_response();
     };
@@ -284,8 +293,8 @@ async fn time_to_live(State(transport): Shared, body: Bytes) -> Response {
 }
 
 async fn hash_kv(State(transport): Shared, headers: HeaderMap, body: Bytes) -> Response {
-    let own = ids::to_text(transport.config.cluster_id);
-    if hashkv::is_foreign(&headers, &own) {
+    let own_cluster_id = ids::to_text(transport.config.cluster_id);
+    if hashkv::is_foreign(&headers, &own_cluster_id) {
         let text = format!("{}\n", hashkv::CLUSTER_MISMATCH);
         return (StatusCode::PRECONDITION_FAILED, text).into_response();
     }
@@ -294,7 +303,10 @@ async fn hash_kv(State(transport): Shared, headers: HeaderMap, body: Bytes) -> R
     };
     match transport.handler.hash_kv(request.revision).await {
         Ok(hash) => {
-            let headers = [(CLUSTER_ID, own), ("content-type", JSON.to_owned())];
+            let headers = [
+                (CLUSTER_ID, own_cluster_id),
+                ("content-type", JSON.to_owned()),
+            ];
             (headers, hash.to_json()).into_response()
         }
         Err(error) => {

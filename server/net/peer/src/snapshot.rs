@@ -38,7 +38,7 @@ pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the receiver may take to make a complete snapshot durable, plus the time to verify it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The lowest rate, in bytes per second, at which the receiver is expected to verify a snapshot.
-const CHECKED_PER_SECOND: u64 = 20 << 20;
+const VERIFIED_BYTES_PER_SECOND: u64 = 20 << 20;
 /// The size of the length prefix of the message.
 const LENGTH_BYTES: usize = 8;
 
@@ -64,7 +64,7 @@ pub(crate) async fn send(transport: Arc<Transport>, peer: Weak<Peer>, message: M
                 %error,
                 "failed to send database snapshot"
             );
-            peer.call_failed();
+            peer.record_failed_call();
         }
     }
     transport.handler.report_snapshot(to, sent.is_ok());
@@ -72,9 +72,10 @@ pub(crate) async fn send(transport: Arc<Transport>, peer: Weak<Peer>, message: M
 
 /// The entry that a snapshot message stands for; 0 when it does not say.
 pub fn snapshot_index(message: &Message) -> u64 {
-    let snapshot = message.snapshot.as_ref();
-    let metadata = snapshot.and_then(|snapshot| snapshot.metadata.as_ref());
-    metadata
+    message
+        .snapshot
+        .as_ref()
+        .and_then(|snapshot| snapshot.metadata.as_ref())
         .and_then(|metadata| metadata.index)
         .unwrap_or_default()
 }
@@ -88,7 +89,7 @@ async fn send_to(
 ) -> Result<u64, String> {
     let own_format = transport.config.engine_format;
     let probe = transport.client().probe(&[peer.url()]).await;
-    let best = match probe.and_then(|probe| probe.engine_format) {
+    let best_form = match probe.and_then(|probe| probe.engine_format) {
         Some(format) if format == own_format => SnapshotForm::EngineFiles,
         _ => SnapshotForm::Database,
     };
@@ -96,8 +97,10 @@ async fn send_to(
         message,
         form,
         body,
-    } = transport.handler.open_snapshot(message, best).await?;
+    } = transport.handler.open_snapshot(message, best_form).await?;
     *index = snapshot_index(&message);
+
+    // The body: the length of the message, the message, and the state.
     let mut head = BytesMut::new();
     let length = message.encoded_len() as u64;
     head.extend_from_slice(&length.to_be_bytes());
@@ -111,46 +114,56 @@ async fn send_to(
         sent: Arc::clone(&sent),
     };
     let body: RequestBody = StreamBody::new(counted).boxed_unsync();
+
     let uri = build_uri(&peer.url(), "/raft/snapshot")?;
     let mut request = transport.request(Method::POST, uri, peer.id, body)?;
     if form == SnapshotForm::EngineFiles {
         let headers = request.headers_mut();
         headers.insert(ENGINE_FORMAT, HeaderValue::from(own_format));
     }
-    let answer = transport.client().send_without_timeout(request);
-    let answer = watch(answer, &sent).await?;
-    match answer.status() {
-        StatusCode::NO_CONTENT => Ok(sent.load(Relaxed) & !ENDED),
+
+    let response = transport.client().send_without_timeout(request);
+    let response = wait_while_progressing(response, &sent).await?;
+    match response.status() {
+        StatusCode::NO_CONTENT => Ok(sent.load(Relaxed) & !END_BIT),
         status => Err(format!("the member responded with {status}")),
     }
 }
 
 /// The bit that marks a byte count as final.
-const ENDED: u64 = 1 << 63;
+const END_BIT: u64 = 1 << 63;
 
 /// Waits for the response for as long as the transfer makes progress.
-async fn watch<T>(
-    answer: impl Future<Output = Result<T, String>>,
+async fn wait_while_progressing<T>(
+    response: impl Future<Output = Result<T, String>>,
     sent: &AtomicU64,
 ) -> Result<T, String> {
-    tokio::pin!(answer);
+    tokio::pin!(response);
     let mut ticks = interval(Duration::from_secs(1));
-    let mut last = (0, tokio::time::Instant::now());
+    let mut last_sent = 0;
+    let mut last_progress = tokio::time::Instant::now();
     loop {
         tokio::select! {
-            answer = &mut answer => return answer,
+            response = &mut response => return response,
             _ = ticks.tick() => {}
         }
-        let now = sent.load(Relaxed);
-        if now != last.0 {
-            last = (now, tokio::time::Instant::now());
+        let progress = sent.load(Relaxed);
+        if progress != last_sent {
+            last_sent = progress;
+            last_progress = tokio::time::Instant::now();
         }
-        let limit = match now & ENDED {
+        let limit = match progress & END_BIT {
             0 => STALL_TIMEOUT,
-            _ => RESPONSE_TIMEOUT + Duration::from_secs((now & !ENDED) / CHECKED_PER_SECOND),
+            _ => {
+                RESPONSE_TIMEOUT
+                    + Duration::from_secs((progress & !END_BIT) / VERIFIED_BYTES_PER_SECOND)
+            }
         };
-        if last.1.elapsed() > limit {
-            return Err(format!("the transfer stalled after {} bytes", now & !ENDED));
+        if last_progress.elapsed() > limit {
+            return Err(format!(
+                "the transfer stalled after {} bytes",
+                progress & !END_BIT
+            ));
         }
     }
 }
@@ -172,7 +185,7 @@ impl Stream for CountedBody {
             }
             Some(Err(error)) => Poll::Ready(Some(Err(error))),
             None => {
-                self.sent.fetch_or(ENDED, Relaxed);
+                self.sent.fetch_or(END_BIT, Relaxed);
                 Poll::Ready(None)
             }
         }
@@ -193,6 +206,7 @@ pub(crate) async fn receive(
             return (StatusCode::BAD_REQUEST, text);
         }
     };
+
     let mut chunks = body.into_data_stream();
     let (message, rest) = match read_head(&mut chunks).await {
         Ok(head) => head,
@@ -202,6 +216,7 @@ pub(crate) async fn receive(
         let text = "this is not a snapshot message\n".to_owned();
         return (StatusCode::METHOD_NOT_ALLOWED, text);
     }
+
     let from = message.from.unwrap_or_default();
     let index = snapshot_index(&message);
     let local = transport.config.member_id;
@@ -211,6 +226,7 @@ pub(crate) async fn receive(
         "incoming-snapshot-index" = index,
         "receiving database snapshot"
     );
+
     let rest = tokio_stream::once(Ok(rest));
     let chunks = chunks.timeout(STALL_TIMEOUT).map(|chunk| match chunk {
         Ok(chunk) => chunk.map_err(io::Error::other),
@@ -220,11 +236,13 @@ pub(crate) async fn receive(
         )),
     });
     let body: SnapshotBody = Box::pin(rest.chain(chunks));
+
     let handler = Arc::clone(&transport.handler);
     // In its own task: this one is dropped when the sender disconnects, and would leave the work half done.
-    let taken = tokio::spawn(async move { handler.receive_snapshot(message, form, body).await });
-    let taken = taken.await.unwrap_or_else(|error| Err(error.to_string()));
-    match taken {
+    let received = tokio::spawn(async move { handler.receive_snapshot(message, form, body).await })
+        .await
+        .unwrap_or_else(|error| Err(error.to_string()));
+    match received {
         Ok(()) => (StatusCode::NO_CONTENT, String::new()),
         Err(error) => {
             warn!(
@@ -245,30 +263,30 @@ where
     S: Stream<Item = Result<Bytes, E>> + Unpin,
     E: std::fmt::Display,
 {
-    let mut read = BytesMut::new();
-    let mut wanted = LENGTH_BYTES;
+    let mut buffer = BytesMut::new();
+    let mut needed_bytes = LENGTH_BYTES;
     let mut length = None;
     loop {
-        while read.len() < wanted {
-            let chunk = timeout(STALL_TIMEOUT, chunks.next()).await;
-            let chunk =
-                chunk.map_err(|_| "timed out waiting for the snapshot's message".to_owned())?;
-            let chunk = chunk.ok_or("the snapshot ends before its message does")?;
-            read.extend_from_slice(&chunk.map_err(|error| error.to_string())?);
+        while buffer.len() < needed_bytes {
+            let chunk = timeout(STALL_TIMEOUT, chunks.next())
+                .await
+                .map_err(|_| "timed out waiting for the snapshot's message".to_owned())?
+                .ok_or("the snapshot ends before its message does")?;
+            buffer.extend_from_slice(&chunk.map_err(|error| error.to_string())?);
         }
         match length {
             None => {
-                let bytes = usize::try_from(read.get_u64()).unwrap_or(usize::MAX);
+                let bytes = usize::try_from(buffer.get_u64()).unwrap_or(usize::MAX);
                 if bytes > MAX_MESSAGE_BYTES {
                     return Err(format!("a snapshot's message of {bytes} bytes"));
                 }
                 length = Some(bytes);
-                wanted = bytes;
+                needed_bytes = bytes;
             }
             Some(bytes) => {
-                let message = Message::decode(read.split_to(bytes).freeze());
-                let message = message.map_err(|error| format!("no message: {error}"))?;
-                return Ok((message, read.freeze()));
+                let message = Message::decode(buffer.split_to(bytes).freeze())
+                    .map_err(|error| format!("no message: {error}"))?;
+                return Ok((message, buffer.freeze()));
             }
         }
     }

@@ -26,13 +26,15 @@ use crate::{
     SnapshotForm, Transport, router,
 };
 
-const LIMIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
+const CLUSTER_ID: u64 = 9;
+const OTHER_CLUSTER_ID: u64 = 8;
 
 /// The message, and the state or why it broke off.
 type Received = (Message, SnapshotForm, Result<Vec<u8>, String>);
 
-struct Node {
-    stepped: mpsc::UnboundedSender<Message>,
+struct FakeNode {
+    messages: mpsc::UnboundedSender<Message>,
     unreachable: AtomicUsize,
     was_removed: AtomicUsize,
     removed: Mutex<HashSet<u64>>,
@@ -44,9 +46,9 @@ struct Node {
     sent: Mutex<Vec<(u64, bool)>>,
 }
 
-impl Handler for Node {
+impl Handler for FakeNode {
     fn step(&self, message: Message) -> HandlerFuture<'_, ()> {
-        self.stepped.send(message).unwrap();
+        self.messages.send(message).unwrap();
         Box::pin(async {})
     }
 
@@ -181,31 +183,31 @@ impl Handler for Node {
     }
 }
 
-struct Running {
+struct TestMember {
     transport: Arc<Transport>,
-    node: Arc<Node>,
-    stepped: mpsc::UnboundedReceiver<Message>,
+    node: Arc<FakeNode>,
+    messages: mpsc::UnboundedReceiver<Message>,
     url: String,
     server: JoinHandle<()>,
 }
 
-impl Drop for Running {
+impl Drop for TestMember {
     fn drop(&mut self) {
         self.transport.stop();
         self.server.abort();
     }
 }
 
-async fn start(member_id: u64, cluster_id: u64) -> Running {
+async fn start_member(member_id: u64, cluster_id: u64) -> TestMember {
     start_with_format(member_id, cluster_id, 1).await
 }
 
-async fn start_with_format(member_id: u64, cluster_id: u64, engine_format: u32) -> Running {
+async fn start_with_format(member_id: u64, cluster_id: u64, engine_format: u32) -> TestMember {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let (sender, stepped) = mpsc::unbounded_channel();
-    let node = Arc::new(Node {
-        stepped: sender,
+    let (sender, messages) = mpsc::unbounded_channel();
+    let node = Arc::new(FakeNode {
+        messages: sender,
         unreachable: AtomicUsize::new(0),
         was_removed: AtomicUsize::new(0),
         removed: Mutex::default(),
@@ -213,6 +215,7 @@ async fn start_with_format(member_id: u64, cluster_id: u64, engine_format: u32) 
         received: Mutex::default(),
         sent: Mutex::default(),
     });
+
     let config = Config {
         member_id,
         cluster_id,
@@ -226,24 +229,27 @@ async fn start_with_format(member_id: u64, cluster_id: u64, engine_format: u32) 
     let client = Client::new(tls, Duration::from_secs(5), None);
     let handler = Arc::clone(&node) as Arc<dyn Handler>;
     let transport = Transport::new(config, client, handler, tokio::runtime::Handle::current());
+
     let app = router(Arc::clone(&transport));
     let server = tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
-    Running {
+    TestMember {
         transport,
         node,
-        stepped,
+        messages,
         url,
         server,
     }
 }
 
-async fn pair() -> (Running, Running) {
-    let (a, b) = (start(1, 9).await, start(2, 9).await);
+async fn connected_pair() -> (TestMember, TestMember) {
+    let a = start_member(1, CLUSTER_ID).await;
+    let b = start_member(2, CLUSTER_ID).await;
     a.transport.add_peer(2, vec![b.url.clone()]);
     b.transport.add_peer(1, vec![a.url.clone()]);
     (a, b)
 }
 
+/// A raft message of term 3. An append has one entry.
 fn message(kind: MessageType, from: u64, to: u64, index: u64) -> Message {
     Message {
         r#type: Some(kind as i32),
@@ -266,20 +272,21 @@ fn message(kind: MessageType, from: u64, to: u64, index: u64) -> Message {
     }
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let held = timeout(LIMIT, async {
-        while !holds() {
+async fn wait_until(condition: &str, mut is_met: impl FnMut() -> bool) {
+    let waited = timeout(TIMEOUT, async {
+        while !is_met() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
-    assert!(held.await.is_ok(), "{what} in time");
+    assert!(waited.await.is_ok(), "{condition} in time");
 }
 
 #[tokio::test]
-async fn messages_travel_both_ways_and_in_order() {
-    let (mut a, mut b) = pair().await;
-    let (to_b, to_a) = (Arc::clone(&a.transport), Arc::clone(&b.transport));
-    until("streams", || {
+async fn streams_deliver_messages_in_order() {
+    let (mut a, mut b) = connected_pair().await;
+    let to_b = Arc::clone(&a.transport);
+    let to_a = Arc::clone(&b.transport);
+    wait_until("streams", || {
         to_b.active_since(2).is_some() && to_a.active_since(1).is_some()
     })
     .await;
@@ -290,67 +297,85 @@ async fn messages_travel_both_ways_and_in_order() {
             .send(vec![message(MessageType::MsgHeartbeatResp, 2, 1, index)]);
     }
     for index in 0..200 {
-        let got = timeout(LIMIT, b.stepped.recv()).await.unwrap().unwrap();
-        assert_eq!(got, message(MessageType::MsgApp, 1, 2, index));
-        let got = timeout(LIMIT, a.stepped.recv()).await.unwrap().unwrap();
-        assert_eq!(got, message(MessageType::MsgHeartbeatResp, 2, 1, index));
+        let received = timeout(TIMEOUT, b.messages.recv()).await.unwrap().unwrap();
+        assert_eq!(received, message(MessageType::MsgApp, 1, 2, index));
+        let received = timeout(TIMEOUT, a.messages.recv()).await.unwrap().unwrap();
+        assert_eq!(
+            received,
+            message(MessageType::MsgHeartbeatResp, 2, 1, index)
+        );
     }
 }
 
 #[tokio::test]
-async fn without_a_stream_messages_are_posted_and_a_lost_member_is_reported() {
-    let a = start(1, 9).await;
-    let mut b = start(2, 9).await;
+async fn messages_without_stream_are_posted_or_reported() {
+    let a = start_member(1, CLUSTER_ID).await;
+    let mut b = start_member(2, CLUSTER_ID).await;
     // b does not know a, so it opens no stream at it.
     a.transport.add_peer(2, vec![b.url.clone()]);
     a.transport
         .send(vec![message(MessageType::MsgVote, 1, 2, 5)]);
-    let got = timeout(LIMIT, b.stepped.recv()).await.unwrap().unwrap();
-    assert_eq!(got, message(MessageType::MsgVote, 1, 2, 5));
+    let received = timeout(TIMEOUT, b.messages.recv()).await.unwrap().unwrap();
+    assert_eq!(received, message(MessageType::MsgVote, 1, 2, 5));
     drop(b);
     a.transport
         .send(vec![message(MessageType::MsgVote, 1, 2, 6)]);
     let node = Arc::clone(&a.node);
-    until("a report", || node.unreachable.load(Ordering::Relaxed) > 0).await;
+    wait_until("a report", || node.unreachable.load(Ordering::Relaxed) > 0).await;
 }
 
 #[tokio::test]
-async fn strangers_and_removed_members_are_turned_away() {
-    let (a, stranger) = (start(1, 9).await, start(2, 8).await);
-    a.transport.add_peer(2, vec![stranger.url.clone()]);
-    stranger.transport.add_peer(1, vec![a.url.clone()]);
-    stranger
+async fn foreign_and_removed_members_are_rejected() {
+    let a = start_member(1, CLUSTER_ID).await;
+    let other_cluster = start_member(2, OTHER_CLUSTER_ID).await;
+    a.transport.add_peer(2, vec![other_cluster.url.clone()]);
+    other_cluster.transport.add_peer(1, vec![a.url.clone()]);
+    other_cluster
         .transport
         .send(vec![message(MessageType::MsgVote, 2, 1, 5)]);
-    let node = Arc::clone(&stranger.node);
-    until("a refusal", || node.unreachable.load(Ordering::Relaxed) > 0).await;
+    let node = Arc::clone(&other_cluster.node);
+    wait_until("a refusal", || node.unreachable.load(Ordering::Relaxed) > 0).await;
     assert!(a.transport.active_since(2).is_none());
 
-    let removed = start(3, 9).await;
+    let removed = start_member(3, CLUSTER_ID).await;
     a.node.removed.lock().insert(3);
     removed.transport.add_peer(1, vec![a.url.clone()]);
     let node = Arc::clone(&removed.node);
-    until("the news", || node.was_removed.load(Ordering::Relaxed) > 0).await;
+    wait_until("the removal is reported", || {
+        node.was_removed.load(Ordering::Relaxed) > 0
+    })
+    .await;
 }
 
 #[tokio::test]
-async fn calls_are_answered() {
-    let a = start(1, 9).await;
+async fn member_lease_and_promote_calls_round_trip() {
+    let a = start_member(1, CLUSTER_ID).await;
+    // The first URL is unreachable.
     let urls = ["http://127.0.0.1:1".to_owned(), a.url.clone()];
     let client = a.transport.client();
-    assert_eq!(client.members(&urls).await, Ok((9, a.node.members())));
+    assert_eq!(
+        client.members(&urls).await,
+        Ok((CLUSTER_ID, a.node.members()))
+    );
     assert_eq!(client.version(&urls).await, Some(Version::new(3, 7, 3)));
+
+    // The fake node knows only lease 7.
     assert_eq!(client.renew_lease(&urls, 7).await, Ok(60));
     assert_eq!(
         client.renew_lease(&urls, 8).await,
         Err(Error::LeaseNotFound)
     );
-    let ask = |id| LeaseTimeToLiveRequest { id, keys: false };
-    let left = client.lease_time_to_live(&urls, ask(7)).await.unwrap();
-    assert_eq!((left.ttl, left.granted_ttl), (30, 60));
-    assert!(left.header.is_some(), "etcd ends itself without one");
-    let left = client.lease_time_to_live(&urls, ask(8)).await;
-    assert_eq!(left, Err(Error::LeaseNotFound));
+    let request = |id| LeaseTimeToLiveRequest { id, keys: false };
+    let ttl_response = client.lease_time_to_live(&urls, request(7)).await.unwrap();
+    assert_eq!((ttl_response.ttl, ttl_response.granted_ttl), (30, 60));
+    assert!(
+        ttl_response.header.is_some(),
+        "etcd ends itself without one"
+    );
+    let ttl_response = client.lease_time_to_live(&urls, request(8)).await;
+    assert_eq!(ttl_response, Err(Error::LeaseNotFound));
+
+    // It promotes member 1, and member 4 with a token. Member 2 is not ready, and member 3 does not exist.
     assert_eq!(client.promote(&urls, 1, None).await, Ok(a.node.members()));
     assert_eq!(
         client.promote(&urls, 4, Some("a.1")).await,
@@ -369,14 +394,15 @@ async fn calls_are_answered() {
 
 #[tokio::test]
 async fn members_are_added_from_any_thread() {
-    let (a, mut b) = (start(1, 9).await, start(2, 9).await);
+    let a = start_member(1, CLUSTER_ID).await;
+    let mut b = start_member(2, CLUSTER_ID).await;
     let transport = Arc::clone(&a.transport);
     let url = b.url.clone();
     let added = std::thread::spawn(move || transport.add_peer(2, vec![url]));
     added.join().unwrap();
     a.transport
         .send(vec![message(MessageType::MsgVote, 1, 2, 5)]);
-    assert!(timeout(LIMIT, b.stepped.recv()).await.unwrap().is_some());
+    assert!(timeout(TIMEOUT, b.messages.recv()).await.unwrap().is_some());
 }
 
 fn snapshot_message() -> Message {
@@ -395,13 +421,13 @@ fn snapshot_message() -> Message {
 }
 
 #[tokio::test]
-async fn a_snapshot_travels_with_its_database() {
-    let (a, b) = pair().await;
+async fn snapshot_is_sent_with_its_state() {
+    let (a, b) = connected_pair().await;
     let pieces: Vec<Bytes> = (0..100u8).map(|n| vec![n; 70_000].into()).collect();
     *a.node.database.lock() = pieces.iter().cloned().map(Ok).collect();
     a.transport.send(vec![snapshot_message()]);
     let sender = Arc::clone(&a.node);
-    until("a report", || !sender.sent.lock().is_empty()).await;
+    wait_until("a report", || !sender.sent.lock().is_empty()).await;
     assert_eq!(*a.node.sent.lock(), [(2, true)]);
     let received = b.node.received.lock().clone();
     let files = SnapshotForm::EngineFiles;
@@ -409,64 +435,72 @@ async fn a_snapshot_travels_with_its_database() {
 }
 
 #[tokio::test]
-async fn a_member_with_another_engine_gets_the_database() {
-    let a = start(1, 9).await;
-    let b = start_with_format(2, 9, 2).await;
+async fn other_engine_format_gets_database_snapshot() {
+    let a = start_member(1, CLUSTER_ID).await;
+    let b = start_with_format(2, CLUSTER_ID, 2).await;
     a.transport.add_peer(2, vec![b.url.clone()]);
     *a.node.database.lock() = vec![Ok("all".into())];
     a.transport.send(vec![snapshot_message()]);
     let sender = Arc::clone(&a.node);
-    until("a report", || !sender.sent.lock().is_empty()).await;
+    wait_until("a report", || !sender.sent.lock().is_empty()).await;
     assert_eq!(*a.node.sent.lock(), [(2, true)]);
     assert_eq!(b.node.received.lock()[0].1, SnapshotForm::Database);
 }
 
 #[tokio::test]
-async fn the_next_url_is_tried_when_one_fails() {
-    let (a, b) = (start(1, 9).await, start(2, 9).await);
-    let good = format!("{}?zone=b", b.url);
-    let urls = vec!["http://127.0.0.1:1".to_owned(), good];
+async fn failed_url_falls_back_to_next() {
+    let a = start_member(1, CLUSTER_ID).await;
+    let b = start_member(2, CLUSTER_ID).await;
+    let reachable = format!("{}?zone=b", b.url);
+    let urls = vec!["http://127.0.0.1:1".to_owned(), reachable];
     a.transport.add_peer(2, urls);
     let sender = Arc::clone(&a.node);
     for sent in 1..=2 {
         a.transport.send(vec![snapshot_message()]);
-        until("a report", || sender.sent.lock().len() == sent).await;
+        wait_until("a report", || sender.sent.lock().len() == sent).await;
     }
     assert_eq!(*a.node.sent.lock(), [(2, false), (2, true)]);
 }
 
 #[tokio::test]
-async fn a_member_that_missed_an_addition_answers_the_new_one() {
-    let (mut new, old) = (start(1, 9).await, start(2, 9).await);
+async fn unknown_sender_is_added_as_peer() {
+    let mut new = start_member(1, CLUSTER_ID).await;
+    let old = start_member(2, CLUSTER_ID).await;
     new.transport.add_peer(2, vec![old.url.clone()]);
-    let meets = Arc::clone(&old.transport);
-    until("an introduction", || meets.active_since(1).is_some()).await;
+    let old_transport = Arc::clone(&old.transport);
+    wait_until("an introduction", || {
+        old_transport.active_since(1).is_some()
+    })
+    .await;
     old.transport
         .send(vec![message(MessageType::MsgAppResp, 2, 1, 5)]);
-    let got = timeout(LIMIT, new.stepped.recv()).await.unwrap();
-    assert_eq!(got, Some(message(MessageType::MsgAppResp, 2, 1, 5)));
+    let received = timeout(TIMEOUT, new.messages.recv()).await.unwrap();
+    assert_eq!(received, Some(message(MessageType::MsgAppResp, 2, 1, 5)));
 }
 
 #[tokio::test]
-async fn a_snapshot_that_breaks_off_is_not_taken_for_a_whole_one() {
-    let (a, b) = pair().await;
+async fn interrupted_snapshot_fails_on_both_sides() {
+    let (a, b) = connected_pair().await;
     // Enough that some of it is on its way before the end.
-    let mut cut = vec![Ok(Bytes::from(vec![1; 70_000])); 100];
-    cut.push(Err("the disk".to_owned()));
-    *a.node.database.lock() = cut;
+    let mut truncated = vec![Ok(Bytes::from(vec![1; 70_000])); 100];
+    truncated.push(Err("the disk".to_owned()));
+    *a.node.database.lock() = truncated;
     a.transport.send(vec![snapshot_message()]);
     let sender = Arc::clone(&a.node);
-    until("a report", || !sender.sent.lock().is_empty()).await;
+    wait_until("a report", || !sender.sent.lock().is_empty()).await;
     assert_eq!(*a.node.sent.lock(), [(2, false)]);
     let receiver = Arc::clone(&b.node);
-    until("the other side's", || !receiver.received.lock().is_empty()).await;
+    wait_until("the receiver's outcome", || {
+        !receiver.received.lock().is_empty()
+    })
+    .await;
     assert!(b.node.received.lock()[0].2.is_err());
 }
 
 #[tokio::test]
-async fn what_is_no_snapshot_is_refused() {
+async fn invalid_snapshot_request_is_refused() {
     use axum::body::Body;
-    let a = start(1, 9).await;
+    let a = start_member(1, CLUSTER_ID).await;
     let mut headers = http::HeaderMap::new();
     let post = async |headers: &http::HeaderMap, body: Vec<u8>| {
         let (status, text) =
@@ -477,6 +511,8 @@ async fn what_is_no_snapshot_is_refused() {
         let encoded = prost::Message::encode_to_vec(message);
         [&(encoded.len() as u64).to_be_bytes()[..], &encoded].concat()
     };
+
+    // A truncated length, a message that is too long, and one that cannot be decoded.
     assert_eq!(post(&headers, vec![0; 5]).await.0, 400);
     assert_eq!(post(&headers, vec![0xff; 64]).await.0, 400);
     assert_eq!(
@@ -485,6 +521,7 @@ async fn what_is_no_snapshot_is_refused() {
             .0,
         400
     );
+
     let other = message(MessageType::MsgHeartbeat, 2, 1, 0);
     assert_eq!(post(&headers, framed(&other)).await.0, 405);
     headers.insert(crate::client::ENGINE_FORMAT, 2.into());
@@ -493,21 +530,29 @@ async fn what_is_no_snapshot_is_refused() {
 }
 
 #[tokio::test]
-async fn members_hash_their_keys_for_their_own_cluster() {
-    let a = start(1, 9).await;
+async fn hash_kv_answers_only_own_cluster() {
+    let a = start_member(1, CLUSTER_ID).await;
     let client = a.transport.client();
     let urls = ["http://127.0.0.1:1".to_owned(), a.url.clone()];
-    let hash = client.hash_kv(9, &urls, 7, LIMIT).await.unwrap();
+    let hash = client.hash_kv(CLUSTER_ID, &urls, 7, TIMEOUT).await.unwrap();
     assert_eq!((hash.current, hash.hash), (9, 77));
     assert_eq!((hash.compact_revision, hash.revision), (5, 7));
-    let ask = async |cluster, revision| {
-        let asked = client.hash_kv(cluster, &urls[1..], revision, LIMIT).await;
-        asked.unwrap_err()
+    let hash_error = async |cluster, revision| {
+        client
+            .hash_kv(cluster, &urls[1..], revision, TIMEOUT)
+            .await
+            .unwrap_err()
     };
-    assert_eq!(ask(9, 4).await, HashError::Compacted);
-    assert_eq!(ask(9, 10).await, HashError::FutureRevision);
-    assert_eq!(ask(8, 7).await, HashError::ClusterMismatch);
-    let unreachable = client.hash_kv(9, &urls[..1], 7, LIMIT).await.unwrap_err();
+    assert_eq!(hash_error(CLUSTER_ID, 4).await, HashError::Compacted);
+    assert_eq!(hash_error(CLUSTER_ID, 10).await, HashError::FutureRevision);
+    assert_eq!(
+        hash_error(OTHER_CLUSTER_ID, 7).await,
+        HashError::ClusterMismatch
+    );
+    let unreachable = client
+        .hash_kv(CLUSTER_ID, &urls[..1], 7, TIMEOUT)
+        .await
+        .unwrap_err();
     assert!(
         matches!(unreachable, HashError::NoAnswer(_)),
         "{unreachable}"

@@ -29,11 +29,11 @@ use crate::{
 };
 
 /// The delay between two attempts to open a stream, as in etcd.
-const REDIAL: Duration = Duration::from_millis(100);
+const REDIAL_DELAY: Duration = Duration::from_millis(100);
 /// Messages that may wait for the pipeline, which is for when no stream is attached.
-const PIPELINE: usize = 64;
+const PIPELINE_CAPACITY: usize = 64;
 /// Maximum number of bytes read from the response that rejects a stream.
-const MAX_REFUSAL: usize = 1 << 10;
+const MAX_REFUSAL_BYTES: usize = 1 << 10;
 /// With this many peers, unknown senders are no longer added as peers.
 const MAX_PEERS_FOR_UNKNOWN_SENDERS: usize = 64;
 
@@ -90,7 +90,7 @@ struct Link {
     open_streams: usize,
     /// How often the last stream was lost.
     lost: u64,
-    since: Option<Instant>,
+    active_since: Option<Instant>,
 }
 
 impl Peer {
@@ -102,19 +102,19 @@ impl Peer {
     }
 
     /// The URL to use after `failed` failures. The URLs are used in turn.
-    fn url_after(&self, failed: usize) -> Option<String> {
+    fn url_after(&self, failures: usize) -> Option<String> {
         let urls = self.urls.lock();
-        urls.get(failed % urls.len().max(1)).cloned()
+        urls.get(failures % urls.len().max(1)).cloned()
     }
 
     /// The URL for the next call. It changes after each failed call.
     pub fn url(&self) -> String {
-        let failed = self.failed_calls.load(Relaxed);
-        self.url_after(failed).unwrap_or_default()
+        let failures = self.failed_calls.load(Relaxed);
+        self.url_after(failures).unwrap_or_default()
     }
 
     /// Records a failed call.
-    pub fn call_failed(&self) {
+    pub fn record_failed_call(&self) {
         self.failed_calls.fetch_add(1, Relaxed);
     }
 
@@ -122,7 +122,7 @@ impl Peer {
         let link = self.link.lock();
         Traffic {
             id: self.id,
-            active: link.since.is_some(),
+            active: link.active_since.is_some(),
             lost: link.lost,
             sent_bytes: self.message.sent_bytes() + self.append.sent_bytes(),
             received_bytes: self.received_bytes.load(Relaxed),
@@ -134,8 +134,8 @@ impl Peer {
     fn record_stream_opened(&self) {
         let mut link = self.link.lock();
         link.open_streams += 1;
-        if link.since.is_none() {
-            link.since = Some(Instant::now());
+        if link.active_since.is_none() {
+            link.active_since = Some(Instant::now());
             info!("peer-id" = ids::to_text(self.id), "peer became active");
         }
     }
@@ -144,7 +144,7 @@ impl Peer {
         let mut link = self.link.lock();
         link.open_streams -= 1;
         if link.open_streams == 0 {
-            link.since = None;
+            link.active_since = None;
             link.lost += 1;
             warn!(
                 "peer-id" = ids::to_text(self.id),
@@ -189,13 +189,14 @@ impl Transport {
             *peer.urls.lock() = urls;
             return;
         }
+
         info!(
             "local-member-id" = ids::to_text(self.config.member_id),
             "remote-peer-id" = ids::to_text(id),
             "remote-peer-urls" = ?urls,
             "added remote peer"
         );
-        let (pipeline, piped) = mpsc::channel(PIPELINE);
+        let (pipeline, pipeline_receiver) = mpsc::channel(PIPELINE_CAPACITY);
         let peer = Arc::new(Peer {
             id,
             urls: Mutex::new(urls),
@@ -209,12 +210,17 @@ impl Transport {
             unreceived: AtomicU64::new(0),
             tasks: Mutex::default(),
         });
+
         let mut tasks = peer.tasks.lock();
         for stream in Stream::BOTH {
-            let read = read(Arc::downgrade(self), Arc::clone(&peer), stream);
-            tasks.spawn_on(read, &self.streams);
+            let reader = keep_stream_open(Arc::downgrade(self), Arc::clone(&peer), stream);
+            tasks.spawn_on(reader, &self.streams);
         }
-        let post = post_messages(Arc::downgrade(self), Arc::downgrade(&peer), piped);
+        let post = post_messages(
+            Arc::downgrade(self),
+            Arc::downgrade(&peer),
+            pipeline_receiver,
+        );
         tasks.spawn_on(post, &self.runtime);
         drop(tasks);
         peers.insert(id, peer);
@@ -256,7 +262,9 @@ impl Transport {
     /// Since when a member is active; `None` when it is not.
     pub fn active_since(&self, id: u64) -> Option<Instant> {
         let peers = self.peers.lock();
-        peers.get(&id).and_then(|peer| peer.link.lock().since)
+        peers
+            .get(&id)
+            .and_then(|peer| peer.link.lock().active_since)
     }
 
     /// Sends messages without blocking. A message that cannot be sent is dropped and reported to raft.
@@ -276,7 +284,7 @@ impl Transport {
                 peer.tasks.lock().spawn_on(sending, &self.runtime);
                 continue;
             }
-            let sent = peer.outbound(Stream::of(&message)).send(&message)
+            let sent = peer.outbound(Stream::for_message(&message)).send(&message)
                 || peer.pipeline.try_send(message).is_ok();
             if !sent {
                 peer.unsent.fetch_add(1, Relaxed);
@@ -322,19 +330,21 @@ impl Transport {
 }
 
 /// Keeps a stream from a member open, reconnecting as needed, and steps its messages.
-async fn read(transport: Weak<Transport>, peer: Arc<Peer>, stream: Stream) {
+async fn keep_stream_open(transport: Weak<Transport>, peer: Arc<Peer>, stream: Stream) {
     let mut attempt = 0;
-    let mut logged = String::new();
-    let (remote, kind) = (ids::to_text(peer.id), stream.name());
+    let mut last_logged_error = String::new();
+    let remote = ids::to_text(peer.id);
+    let kind = stream.name();
     loop {
         let Some(transport) = transport.upgrade() else {
             return;
         };
         let local = ids::to_text(transport.config.member_id);
         let opened = match peer.url_after(attempt) {
-            Some(url) => open(&transport, &peer, &url, stream).await,
+            Some(url) => open_stream(&transport, &peer, &url, stream).await,
             None => Err("it has no URL".to_owned()),
         };
+
         match opened {
             Ok(body) => {
                 info!(
@@ -343,9 +353,9 @@ async fn read(transport: Weak<Transport>, peer: Arc<Peer>, stream: Stream) {
                     "remote-peer-id" = remote,
                     "established TCP streaming connection with remote peer"
                 );
-                logged.clear();
+                last_logged_error.clear();
                 peer.record_stream_opened();
-                let error = drain(&transport, &peer, stream, body).await;
+                let error = read_stream(&transport, &peer, stream, body).await;
                 warn!(
                     "stream-reader-type" = kind,
                     "local-member-id" = local,
@@ -356,7 +366,7 @@ async fn read(transport: Weak<Transport>, peer: Arc<Peer>, stream: Stream) {
                 peer.record_stream_closed(&error);
             }
             // Once for each reason: an unreachable member is dialed ten times a second.
-            Err(error) if error != logged => {
+            Err(error) if error != last_logged_error => {
                 warn!(
                     "stream-reader-type" = kind,
                     "local-member-id" = local,
@@ -364,35 +374,40 @@ async fn read(transport: Weak<Transport>, peer: Arc<Peer>, stream: Stream) {
                     error,
                     "failed to dial remote peer"
                 );
-                logged = error;
+                last_logged_error = error;
             }
             Err(_) => {}
         }
+
         attempt += 1;
         drop(transport);
-        tokio::time::sleep(REDIAL).await;
+        tokio::time::sleep(REDIAL_DELAY).await;
     }
 }
 
-async fn open(
+async fn open_stream(
     transport: &Transport,
     peer: &Peer,
     url: &str,
     stream: Stream,
 ) -> Result<Incoming, String> {
-    let own = ids::to_text(transport.config.member_id);
-    let uri = build_uri(url, &format!("/raft/stream/{}/{own}", stream.path()))?;
+    let local_id = ids::to_text(transport.config.member_id);
+    let uri = build_uri(url, &format!("/raft/stream/{}/{local_id}", stream.path()))?;
     let request = transport.request(Method::GET, uri, peer.id, full_body(Bytes::new()))?;
     let response = transport.client.send(request).await?;
-    let version = response.headers().get("x-server-version");
-    let version = version.and_then(|version| version.to_str().ok()?.parse::<Version>().ok());
-    let oldest = transport.config.min_version;
-    if let Some(version) = version.filter(|version| *version < oldest) {
+
+    let version = response
+        .headers()
+        .get("x-server-version")
+        .and_then(|version| version.to_str().ok()?.parse::<Version>().ok());
+    let min_version = transport.config.min_version;
+    if let Some(version) = version.filter(|version| *version < min_version) {
         return Err(format!(
             "it runs etcd {version}, and no messages are exchanged with it: upgrade it to etcd {} or later",
-            oldest.major_minor()
+            min_version.major_minor()
         ));
     }
+
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
         StatusCode::GONE => {
@@ -400,14 +415,20 @@ async fn open(
             Err("the member has been permanently removed from the cluster".to_owned())
         }
         StatusCode::NOT_FOUND => {
-            let other = ids::to_text(peer.id);
-            Err(format!("peer {other} failed to find local node {own}"))
+            let remote_id = ids::to_text(peer.id);
+            Err(format!(
+                "peer {remote_id} failed to find local node {local_id}"
+            ))
         }
         status => {
             // The body has a short reason, such as a cluster ID mismatch.
-            let body = Limited::new(response.into_body(), MAX_REFUSAL).collect();
-            let reason = timeout(REDIAL, body).await.ok().and_then(Result::ok);
-            let reason = reason.map(|reason| reason.to_bytes()).unwrap_or_default();
+            let body = Limited::new(response.into_body(), MAX_REFUSAL_BYTES).collect();
+            let reason = timeout(REDIAL_DELAY, body)
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .map(|reason| reason.to_bytes())
+                .unwrap_or_default();
             let reason = String::from_utf8_lossy(&reason);
             Err(format!("{}: {}", status, reason.trim()))
         }
@@ -415,7 +436,12 @@ async fn open(
 }
 
 /// Reads a stream to its end and says why it ended.
-async fn drain(transport: &Transport, peer: &Peer, stream: Stream, mut body: Incoming) -> String {
+async fn read_stream(
+    transport: &Transport,
+    peer: &Peer,
+    stream: Stream,
+    mut body: Incoming,
+) -> String {
     let mut decoder = Decoder::new(stream, transport.config.member_id, peer.id);
     loop {
         let frame = match timeout(transport.config.read_timeout, body.frame()).await {
@@ -448,9 +474,9 @@ async fn drain(transport: &Transport, peer: &Peer, stream: Stream, mut body: Inc
 async fn post_messages(
     transport: Weak<Transport>,
     peer: Weak<Peer>,
-    mut piped: mpsc::Receiver<Message>,
+    mut pipeline_receiver: mpsc::Receiver<Message>,
 ) {
-    while let Some(message) = piped.recv().await {
+    while let Some(message) = pipeline_receiver.recv().await {
         let (Some(transport), Some(peer)) = (transport.upgrade(), peer.upgrade()) else {
             return;
         };
@@ -465,12 +491,12 @@ async fn post_messages(
             Ok(response) if response.status() == StatusCode::NO_CONTENT => {}
             Ok(response) => {
                 debug!(status = %response.status(), "a posted message was refused");
-                peer.call_failed();
+                peer.record_failed_call();
                 transport.handler.report_unreachable(peer.id);
             }
             Err(error) => {
                 debug!(%error, "could not post a message");
-                peer.call_failed();
+                peer.record_failed_call();
                 transport.handler.report_unreachable(peer.id);
             }
         }

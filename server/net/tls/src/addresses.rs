@@ -23,21 +23,25 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> R
     let remote = remote.to_canonical();
     let certificate = X509::read(certificate).map_err(|error| error.to_string())?;
     let names = certificate.extensions.alt_names;
-    let (hosts, address) = (&names.hosts, remote.to_string());
-    if hosts.is_empty() && names.addresses.is_empty() || names.is_for(&address) {
+    let hosts = &names.hosts;
+    let address = remote.to_string();
+    if hosts.is_empty() && names.addresses.is_empty() || names.is_valid_for(&address) {
         return Ok(());
     }
     if hosts.is_empty() {
         return Err(names.mismatch_error(&address, None));
     }
+
     let (wildcards, plain): (Vec<&String>, Vec<&String>) =
         hosts.iter().partition(|host| host.starts_with("*."));
     // Run both lookups at once: many networks have no reverse DNS, and its timeout is long.
-    let by_own_name = async {
-        let own = names_of(remote).await;
-        own.iter().any(|own| is_named(own, &wildcards, &plain))
+    let by_reverse_lookup = async {
+        let remote_names = reverse_lookup(remote).await;
+        remote_names
+            .iter()
+            .any(|name| matches_any(name, &wildcards, &plain))
     };
-    let by_address = async {
+    let by_forward_lookup = async {
         let mut problem = String::new();
         for host in &plain {
             match lookup_host((host.as_str(), 0)).await {
@@ -51,18 +55,20 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> R
         }
         Err(problem)
     };
-    tokio::pin!(by_own_name, by_address);
+
+    tokio::pin!(by_reverse_lookup, by_forward_lookup);
     let found = tokio::select! {
-        is_host = &mut by_own_name => if is_host {
+        is_match = &mut by_reverse_lookup => if is_match {
             Ok(())
         } else {
-            by_address.await
+            by_forward_lookup.await
         },
-        found = &mut by_address => match found {
-            Err(_) if by_own_name.await => Ok(()),
+        found = &mut by_forward_lookup => match found {
+            Err(_) if by_reverse_lookup.await => Ok(()),
             found => found,
         },
     };
+
     found.map_err(|problem| {
         let hosts: Vec<String> = hosts.iter().map(|host| format!("{host:?}")).collect();
         let hosts = hosts.join(" ");
@@ -71,24 +77,24 @@ pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> R
 }
 
 /// Whether a host's reverse name matches one of these. As in etcd, a wildcard matches any number of labels.
-fn is_named(own: &str, wildcards: &[&String], plain: &[&String]) -> bool {
-    let own = own.to_ascii_lowercase();
-    let is_below = |wildcard: &&String| own.ends_with(&wildcard[1..].to_ascii_lowercase());
-    wildcards.iter().any(is_below) || plain.iter().any(|host| host.eq_ignore_ascii_case(&own))
+fn matches_any(name: &str, wildcards: &[&String], plain: &[&String]) -> bool {
+    let name = name.to_ascii_lowercase();
+    let is_subdomain = |wildcard: &&String| name.ends_with(&wildcard[1..].to_ascii_lowercase());
+    wildcards.iter().any(is_subdomain) || plain.iter().any(|host| host.eq_ignore_ascii_case(&name))
 }
 
 /// All names of an address, from the hosts file or else from DNS. The system's own call returns only the first.
-async fn names_of(address: IpAddr) -> Vec<String> {
+async fn reverse_lookup(address: IpAddr) -> Vec<String> {
     let settings = read_system_conf().unwrap_or_else(|_| {
         // Without name servers, use localhost, as Go does.
-        let own = NameServerConfig::udp_and_tcp(IpAddr::V4(Ipv4Addr::LOCALHOST));
-        let config = ResolverConfig::from_parts(None, Vec::new(), vec![own]);
+        let localhost = NameServerConfig::udp_and_tcp(IpAddr::V4(Ipv4Addr::LOCALHOST));
+        let config = ResolverConfig::from_parts(None, Vec::new(), vec![localhost]);
         (config, ResolverOpts::default())
     });
-    look_up(address, settings).await
+    reverse_lookup_with(address, settings).await
 }
 
-async fn look_up(
+async fn reverse_lookup_with(
     address: IpAddr,
     (config, options): (ResolverConfig, ResolverOpts),
 ) -> Vec<String> {
@@ -97,19 +103,19 @@ async fn look_up(
     let Ok(resolver) = builder.build() else {
         return Vec::new();
     };
-    let mut asked = Name::from(address);
-    asked.set_fqdn(true);
-    let Ok(found) = resolver.reverse_lookup(asked).await else {
+    let mut reverse_name = Name::from(address);
+    reverse_name.set_fqdn(true);
+    let Ok(found) = resolver.reverse_lookup(reverse_name).await else {
         return Vec::new();
     };
-    let names = found
+    found
         .answers()
         .iter()
         .filter_map(|record| match &record.data {
             RData::PTR(name) => Some(name.0.to_ascii().trim_end_matches('.').to_owned()),
             _ => None,
-        });
-    names.collect()
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -130,9 +136,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_certificate_is_that_of_its_addresses() {
-        let here = IpAddr::from([127, 0, 0, 1]);
-        let check = async |names: &[&str]| check(&certificate(names), here).await;
+    async fn certificate_must_match_remote_address() {
+        let loopback = IpAddr::from([127, 0, 0, 1]);
+        let check = async |names: &[&str]| check(&certificate(names), loopback).await;
         assert_eq!(check(&[]).await, Ok(()));
         assert_eq!(check(&["127.0.0.1"]).await, Ok(()));
         assert_eq!(check(&["localhost"]).await, Ok(()));
@@ -150,7 +156,7 @@ mod tests {
 
     /// In Kubernetes a pod has one name for each Service that selects it.
     #[tokio::test]
-    async fn name_servers_may_know_several_names() {
+    async fn reverse_lookup_returns_all_names() {
         let names = ["first.test.", "a.members.test."].map(|name| Name::from_ascii(name).unwrap());
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let mut server = NameServerConfig::udp(IpAddr::V4(Ipv4Addr::LOCALHOST));
@@ -158,9 +164,9 @@ mod tests {
         let answering = tokio::spawn(async move {
             let mut question = [0; 512];
             let (length, from) = socket.recv_from(&mut question).await.unwrap();
-            let asked = Message::from_vec(&question[..length]).unwrap();
-            let query = asked.queries[0].clone();
-            let mut answer = Message::response(asked.metadata.id, OpCode::Query);
+            let request = Message::from_vec(&question[..length]).unwrap();
+            let query = request.queries[0].clone();
+            let mut answer = Message::response(request.metadata.id, OpCode::Query);
             answer
                 .add_answers(names.map(|name| {
                     Record::from_rdata(query.name().clone(), 1, RData::PTR(PTR(name)))
@@ -173,22 +179,24 @@ mod tests {
         });
         let config = ResolverConfig::from_parts(None, Vec::new(), vec![server]);
         let address = IpAddr::from([10, 1, 2, 3]);
-        let found = look_up(address, (config, ResolverOpts::default())).await;
+        let found = reverse_lookup_with(address, (config, ResolverOpts::default())).await;
         assert_eq!(found, ["first.test", "a.members.test"]);
         assert_eq!(answering.await.unwrap(), "3.2.1.10.in-addr.arpa.");
     }
 
     #[test]
-    fn names_fit_wildcards_at_any_depth_and_others_whole() {
-        let own = |names: [&str; 2]| names.map(str::to_owned);
-        let (wildcards, plain) = (own(["*.a.test", "*.B.test"]), own(["c.test", "d.test"]));
-        let (wildcards, plain) = (wildcards.each_ref(), plain.each_ref());
-        let is_named = |own: &str| is_named(own, &wildcards, &plain);
-        for good in ["x.a.test", "x.y.a.test", "x.b.test", "C.test", "d.test"] {
-            assert!(is_named(good), "{good}");
+    fn wildcards_match_any_depth() {
+        let to_strings = |names: [&str; 2]| names.map(str::to_owned);
+        let wildcards = to_strings(["*.a.test", "*.B.test"]);
+        let plain = to_strings(["c.test", "d.test"]);
+        let wildcards = wildcards.each_ref();
+        let plain = plain.each_ref();
+        let matches_any = |name: &str| matches_any(name, &wildcards, &plain);
+        for matching in ["x.a.test", "x.y.a.test", "x.b.test", "C.test", "d.test"] {
+            assert!(matches_any(matching), "{matching}");
         }
-        for bad in ["a.test", "xa.test", "x.c.test", "test"] {
-            assert!(!is_named(bad), "{bad}");
+        for other in ["a.test", "xa.test", "x.c.test", "test"] {
+            assert!(!matches_any(other), "{other}");
         }
     }
 }

@@ -23,7 +23,7 @@ const RSA_PSS: [u8; 11] = [
     0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a,
 ];
 /// Insecure signature algorithms, with Go's names.
-const INSECURE: [(&[u8], &str); 3] = [
+const INSECURE_ALGORITHMS: [(&[u8], &str); 3] = [
     (
         &[
             0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x04,
@@ -43,7 +43,7 @@ const INSECURE: [(&[u8], &str); 3] = [
 ];
 
 /// Go's error texts for a wrong signature, by key algorithm.
-const WRONG: [(&[u8], &str); 3] = [
+const BAD_SIGNATURE_TEXTS: [(&[u8], &str); 3] = [
     (
         &[
             0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01,
@@ -122,8 +122,8 @@ impl Pool {
         let mut pool = Self::default();
         for certificate in certificates {
             if pool.raw.insert(certificate.raw.clone()) {
-                let same = pool.by_subject.entry(certificate.subject.clone());
-                same.or_default().push(pool.all.len());
+                let same_subject = pool.by_subject.entry(certificate.subject.clone());
+                same_subject.or_default().push(pool.all.len());
                 pool.all.push(certificate);
             }
         }
@@ -137,23 +137,25 @@ impl Pool {
     /// The certificates whose subject is this certificate's issuer, the likeliest first. Renewed CAs often share a name
     /// and have different keys.
     fn issuers_of(&self, certificate: &X509) -> Vec<&X509> {
-        let places = self.by_subject.get(&certificate.issuer);
-        let found = places.into_iter().flatten().map(|&at| &self.all[at]);
-        let mut found: Vec<&X509> = found.collect();
-        found.sort_by_key(|issuer| {
-            let (own, asked) = (
-                &issuer.extensions.subject_key,
-                &certificate.extensions.authority_key,
-            );
-            if own == asked {
+        let indexes = self.by_subject.get(&certificate.issuer);
+        let mut issuers: Vec<&X509> = indexes
+            .into_iter()
+            .flatten()
+            .map(|&index| &self.all[index])
+            .collect();
+        issuers.sort_by_key(|issuer| {
+            let subject_key = &issuer.extensions.subject_key;
+            let authority_key = &certificate.extensions.authority_key;
+            // Matching key IDs first, then missing ones, then those that differ.
+            if subject_key == authority_key {
                 0
-            } else if own.is_empty() || asked.is_empty() {
+            } else if subject_key.is_empty() || authority_key.is_empty() {
                 1
             } else {
                 2
             }
         });
-        found
+        issuers
     }
 }
 
@@ -176,7 +178,7 @@ impl<'a> Verification<'a> {
     /// # Errors
     /// It is outside its validity period, or has an unknown critical extension.
     pub fn check_leaf(&self, leaf: &X509) -> Result<(), Invalid> {
-        self.check_one(leaf)
+        self.check_certificate(leaf)
     }
 
     /// Finds a chain from a certificate to a trusted CA. A certificate that is itself trusted is its own chain.
@@ -186,7 +188,7 @@ impl<'a> Verification<'a> {
     pub fn chain(&self, leaf: &'a X509) -> Result<Vec<&'a X509>, Invalid> {
         let mut chain = vec![leaf];
         if self.roots.raw.contains(&leaf.raw) {
-            self.check_whole(&chain)?
+            self.check_complete_chain(&chain)?
         } else {
             self.extend(&mut chain, &mut 0)?
         }
@@ -194,47 +196,54 @@ impl<'a> Verification<'a> {
     }
 
     /// Adds CAs to a chain until one is trusted.
-    fn extend(&self, chain: &mut Vec<&'a X509>, tried: &mut usize) -> Result<(), Invalid> {
+    fn extend(&self, chain: &mut Vec<&'a X509>, attempts: &mut usize) -> Result<(), Invalid> {
         let Some(&child) = chain.last() else {
             return Err(Invalid::Authority(String::new()));
         };
-        let (mut hint, mut error) = (String::new(), None);
+        let mut hint = String::new();
+        let mut error = None;
         for (pool, is_root) in [(self.roots, true), (self.intermediates, false)] {
             for issuer in pool.issuers_of(child) {
-                *tried += 1;
-                if *tried > MAX_CANDIDATES {
+                *attempts += 1;
+                if *attempts > MAX_CANDIDATES {
                     return Err(Invalid::Candidates);
                 }
-                if chain.iter().any(|one| is_same(one, issuer)) {
+                if chain
+                    .iter()
+                    .any(|certificate| has_same_identity(certificate, issuer))
+                {
                     continue;
                 }
+
                 let signed = self.check_signature(child, issuer);
                 let is_signed = signed.is_ok();
-                if let Err(why) = signed.and_then(|()| self.check_issuer(issuer, is_root, chain)) {
+                if let Err(reason) = signed.and_then(|()| self.check_issuer(issuer, is_root, chain))
+                {
                     if hint.is_empty() {
                         let name = issuer.common_name().unwrap_or_default();
                         hint = format!(
                             " (possibly because of {:?} while trying to verify candidate authority \
                              certificate {name:?})",
-                            why.to_string()
+                            reason.to_string()
                         );
                     }
                     // An error about the actual issuer is more useful than "unknown authority".
                     if is_signed {
-                        why.replace(&mut error);
+                        reason.replace(&mut error);
                     }
                     continue;
                 }
+
                 chain.push(issuer);
                 let extended = if is_root {
-                    self.check_whole(chain)
+                    self.check_complete_chain(chain)
                 } else {
-                    self.extend(chain, tried)
+                    self.extend(chain, attempts)
                 };
                 match extended {
                     Ok(()) => return Ok(()),
                     Err(Invalid::Candidates) => return Err(Invalid::Candidates),
-                    Err(why) => why.replace(&mut error),
+                    Err(reason) => reason.replace(&mut error),
                 }
                 chain.pop();
             }
@@ -243,27 +252,27 @@ impl<'a> Verification<'a> {
     }
 
     /// The checks for each certificate of a chain.
-    fn check_one(&self, certificate: &X509) -> Result<(), Invalid> {
-        if certificate.extensions.has_unknown {
+    fn check_certificate(&self, certificate: &X509) -> Result<(), Invalid> {
+        if certificate.extensions.has_unknown_critical {
             return Err(Invalid::Extension);
         }
         let (not_before, not_after) = certificate.validity();
-        let is_off = |than: &str, limit: Duration| {
+        let time_error = |relation: &str, limit: Duration| {
             let now = format_date(self.now);
             Err(Invalid::Time(format!(
-                "current time {now} is {than} {}",
+                "current time {now} is {relation} {}",
                 format_date(limit)
             )))
         };
         match self.now {
-            now if now < not_before => is_off("before", not_before),
-            now if now > not_after => is_off("after", not_after),
+            now if now < not_before => time_error("before", not_before),
+            now if now > not_after => time_error("after", not_after),
             _ => Ok(()),
         }
     }
 
     fn check_issuer(&self, issuer: &X509, is_root: bool, chain: &[&X509]) -> Result<(), Invalid> {
-        self.check_one(issuer)?;
+        self.check_certificate(issuer)?;
         let constraints = issuer.extensions.constraints;
         // Trusted roots may predate basic constraints. Intermediates from the peer must have them.
         if !is_root && !matches!(constraints, Some((true, _))) {
@@ -276,24 +285,28 @@ impl<'a> Verification<'a> {
     }
 
     fn check_signature(&self, child: &X509, issuer: &X509) -> Result<(), Invalid> {
-        let failed = |why: &str| Err(Invalid::Signature(why.to_owned()));
+        let failed = |reason: &str| Err(Invalid::Signature(reason.to_owned()));
         if !issuer.may_sign() {
             return failed(
                 "x509: invalid signature: parent certificate cannot sign this kind of certificate",
             );
         }
-        let asked = child.algorithm.as_slice();
-        let fits = |algorithm: &&&dyn SignatureVerificationAlgorithm| {
-            let (own, key) = (algorithm.signature_alg_id(), algorithm.public_key_alg_id());
+
+        let requested = child.algorithm.as_slice();
+        let is_usable = |algorithm: &&&dyn SignatureVerificationAlgorithm| {
+            let supported = algorithm.signature_alg_id();
+            let key = algorithm.public_key_alg_id();
             // Some CAs write parameters for algorithms that have none.
-            let is_named = own.as_ref() == asked || {
-                let id = algorithm_identifier(asked);
-                id != Some(&RSA_PSS) && id.is_some() && algorithm_identifier(&own) == id
+            let is_same_algorithm = supported.as_ref() == requested || {
+                let id = algorithm_identifier(requested);
+                id != Some(&RSA_PSS) && id.is_some() && algorithm_identifier(&supported) == id
             };
-            is_named && key.as_ref() == issuer.key.algorithm
+            is_same_algorithm && key.as_ref() == issuer.key.algorithm
         };
-        let Some(algorithm) = self.algorithms.iter().find(fits) else {
-            let insecure = INSECURE.iter().find(|(id, _)| asked.starts_with(id));
+        let Some(algorithm) = self.algorithms.iter().find(is_usable) else {
+            let insecure = INSECURE_ALGORITHMS
+                .iter()
+                .find(|(id, _)| requested.starts_with(id));
             return failed(&match insecure {
                 Some((_, name)) => {
                     format!("x509: cannot verify signature: insecure algorithm {name}")
@@ -301,39 +314,41 @@ impl<'a> Verification<'a> {
                 None => "x509: cannot verify signature: algorithm unimplemented".to_owned(),
             });
         };
-        if let Some(bits) = issuer.key.short_rsa() {
+
+        if let Some(bits) = issuer.key.short_rsa_bits() {
             return failed(&format!(
                 "the CA's RSA key has {bits} bits, and at least {MIN_RSA_BITS} are needed"
             ));
         }
-        let verified =
-            algorithm.verify_signature(&issuer.key.bits, &child.signed, &child.signature);
-        verified.or_else(|_| {
-            let kind = algorithm_identifier(&issuer.key.algorithm).unwrap_or_default();
-            let words = WRONG.iter().find(|(id, _)| *id == kind);
-            failed(words.map_or("x509: verification failure", |(_, words)| words))
-        })
+
+        algorithm
+            .verify_signature(&issuer.key.bits, &child.signed, &child.signature)
+            .or_else(|_| {
+                let kind = algorithm_identifier(&issuer.key.algorithm).unwrap_or_default();
+                let text = BAD_SIGNATURE_TEXTS.iter().find(|(id, _)| *id == kind);
+                failed(text.map_or("x509: verification failure", |(_, text)| text))
+            })
     }
 
     /// The checks for a complete chain.
-    fn check_whole(&self, chain: &[&X509]) -> Result<(), Invalid> {
+    fn check_complete_chain(&self, chain: &[&X509]) -> Result<(), Invalid> {
         // Go would validate the policy. CAs used with etcd require none, and rejecting is safe.
-        let below = chain.iter().rev().skip(1);
-        if below
-            .into_iter()
-            .any(|one| one.extensions.has_policy_demands)
-        {
+        let mut below_root = chain.iter().rev().skip(1);
+        if below_root.any(|certificate| certificate.extensions.requires_policy) {
             return Err(Invalid::Policy);
         }
-        if !chain.iter().all(|one| one.is_for(self.usage)) {
+        if !chain
+            .iter()
+            .all(|certificate| certificate.is_valid_for(self.usage))
+        {
             return Err(Invalid::Usage);
         }
-        for (at, issuer) in chain.iter().enumerate() {
+        for (index, issuer) in chain.iter().enumerate() {
             let Some(constraints) = &issuer.extensions.name_constraints else {
                 continue;
             };
-            for one in &chain[..at] {
-                let names = &one.extensions.alt_names;
+            for certificate in &chain[..index] {
+                let names = &certificate.extensions.alt_names;
                 constraints.check(names).map_err(Invalid::Name)?;
             }
         }
@@ -342,10 +357,10 @@ impl<'a> Verification<'a> {
 }
 
 /// Whether two certificates have the same subject and key. A chain through both would be a cycle.
-fn is_same(one: &X509, other: &X509) -> bool {
-    one.subject == other.subject
-        && one.key.info == other.key.info
-        && one.extensions.alt_names == other.extensions.alt_names
+fn has_same_identity(first: &X509, second: &X509) -> bool {
+    first.subject == second.subject
+        && first.key.info == second.key.info
+        && first.extensions.alt_names == second.extensions.alt_names
 }
 
 /// The object identifier that an algorithm begins with, with its tag and length.
@@ -353,10 +368,9 @@ fn algorithm_identifier(algorithm: &[u8]) -> Option<&[u8]> {
     SliceReader::new(algorithm).ok()?.tlv_bytes().ok()
 }
 
-fn format_date(since: Duration) -> String {
-    let date = DateTime::from_unix_duration(Duration::from_secs(since.as_secs()));
-    date.map_or_else(
-        |_| format!("{} s", since.as_secs()),
+fn format_date(since_epoch: Duration) -> String {
+    DateTime::from_unix_duration(Duration::from_secs(since_epoch.as_secs())).map_or_else(
+        |_| format!("{} s", since_epoch.as_secs()),
         |date| date.to_string(),
     )
 }

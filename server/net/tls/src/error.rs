@@ -43,7 +43,7 @@ pub enum Error {
         "the key {} does not belong to the certificate {}: give the key that the certificate was \
          made for", key.display(), certificate.display()
     )]
-    OtherKey {
+    KeyMismatch {
         /// The certificate's file.
         certificate: PathBuf,
         /// The key's file.
@@ -51,7 +51,7 @@ pub enum Error {
     },
     /// A client certificate has a common name where none is allowed. The text is etcd's.
     #[error("cert has non empty Common Name ({name}): {}", certificate.display())]
-    Named {
+    HasCommonName {
         /// The name.
         name: String,
         /// The certificate's file.
@@ -70,7 +70,7 @@ pub enum Error {
     NoSystemCa(String),
     /// A self-signed certificate could not be created.
     #[error("could not make a certificate in {}: {problem}", path.display())]
-    NotMade {
+    GenerationFailed {
         /// Its directory.
         path: PathBuf,
         /// The cause.

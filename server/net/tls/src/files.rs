@@ -37,7 +37,8 @@ pub(crate) struct Source {
 
 impl Source {
     pub fn read(&self) -> Result<Vec<u8>, Error> {
-        let (what, path) = (self.what, self.path.clone());
+        let what = self.what;
+        let path = self.path.clone();
         ::reload::read(&self.path, MAX_FILE_BYTES).map_err(|error| match error.kind() {
             ErrorKind::FileTooLarge => Error::TooLong {
                 what,
@@ -68,19 +69,21 @@ impl Source {
         if found.is_empty() {
             return Err(self.unusable_error("it holds no certificate in PEM form"));
         }
-        let read = found.into_iter().map(|certificate| {
-            let read = X509::read(&certificate).map_err(|error| {
-                self.unusable_error(format!("a certificate in it cannot be read: {error}"))
-            })?;
-            Ok((certificate, read))
-        });
-        read.collect()
+        found
+            .into_iter()
+            .map(|certificate| {
+                let parsed = X509::read(&certificate).map_err(|error| {
+                    self.unusable_error(format!("a certificate in it cannot be read: {error}"))
+                })?;
+                Ok((certificate, parsed))
+            })
+            .collect()
     }
 
     /// The first certificate of a PEM file, and all of them.
     fn chain(&self, bytes: &[u8]) -> Result<(X509, Vec<CertificateDer<'static>>), Error> {
-        let (chain, mut read): (Vec<_>, Vec<_>) = self.certificates(bytes)?.into_iter().unzip();
-        Ok((read.swap_remove(0), chain))
+        let (chain, mut parsed): (Vec<_>, Vec<_>) = self.certificates(bytes)?.into_iter().unzip();
+        Ok((parsed.swap_remove(0), chain))
     }
 }
 
@@ -123,23 +126,23 @@ pub(crate) fn identity(
     contents: &[Vec<u8>],
     provider: &CryptoProvider,
 ) -> Result<Identity, Error> {
-    let ([certificate, key], [chain, secret]) = (sources, contents) else {
+    let ([certificate, key], [chain, private_key]) = (sources, contents) else {
         return Err(Error::Settings("a certificate and a key".to_owned()));
     };
-    let (own, chain) = certificate.chain(chain)?;
-    let (not_before, not_after) = own.validity();
-    let secret = secret_key(key, secret, provider.key_provider)?;
+    let (leaf, chain) = certificate.chain(chain)?;
+    let (not_before, not_after) = leaf.validity();
+    let private_key = parse_private_key(key, private_key, provider.key_provider)?;
     // Some keys do not expose their public key. Then a mismatch shows only in a handshake.
-    if secret
+    if private_key
         .public_key()
-        .is_some_and(|public| public.as_ref() != own.key.info)
+        .is_some_and(|public| public.as_ref() != leaf.key.info)
     {
-        return Err(Error::OtherKey {
+        return Err(Error::KeyMismatch {
             certificate: certificate.path.clone(),
             key: key.path.clone(),
         });
     }
-    let certified = CertifiedKey::new(chain, secret);
+    let certified = CertifiedKey::new(chain, private_key);
     Ok(Identity {
         key: Arc::new(certified),
         not_before: seconds(not_before),
@@ -153,7 +156,7 @@ pub(crate) fn reject_common_name(sources: &[Source], contents: &[Vec<u8>]) -> Re
         return Ok(());
     };
     match certificate.chain(chain)?.0.common_name() {
-        Some(name) if !name.is_empty() => Err(Error::Named {
+        Some(name) if !name.is_empty() => Err(Error::HasCommonName {
             name,
             certificate: certificate.path.clone(),
         }),
@@ -165,7 +168,7 @@ fn seconds(time: Duration) -> i64 {
     i64::try_from(time.as_secs()).unwrap_or(i64::MAX)
 }
 
-fn secret_key(
+fn parse_private_key(
     source: &Source,
     bytes: &[u8],
     provider: &dyn KeyProvider,
@@ -181,8 +184,7 @@ fn secret_key(
         }
         error => source.unusable_error(format!("it is not a PEM file: {error:?}")),
     })?;
-    let key = provider.load_private_key(key);
-    key.map_err(|error| {
+    provider.load_private_key(key).map_err(|error| {
         source.unusable_error(format!(
             "its key is neither RSA of {MIN_RSA_BITS} bits or more, nor ECDSA on the curve P-256, P-384 or P-521, \
              nor Ed25519: {error}"
@@ -222,16 +224,21 @@ pub(crate) fn parse_ca_bundle(sources: &[Source], contents: &[Vec<u8>]) -> Resul
     let (Some(source), Some(bytes)) = (sources.first(), contents.first()) else {
         return Err(Error::Settings("a CA file".to_owned()));
     };
-    let found = source.certificates(bytes)?.into_iter();
-    let found = found.map(|(_, certificate)| certificate);
+    let found = source
+        .certificates(bytes)?
+        .into_iter()
+        .map(|(_, certificate)| certificate);
     Ok(Anchors::new(found, Sha256::digest(bytes).into()))
 }
 
 /// The system's CAs.
 pub(crate) fn system_anchors() -> Result<Anchors, Error> {
     let found = rustls_native_certs::load_native_certs();
-    let read = found.certs.iter().filter_map(|one| X509::read(one).ok());
-    let anchors = Anchors::new(read, Digest256::default());
+    let parsed = found
+        .certs
+        .iter()
+        .filter_map(|certificate| X509::read(certificate).ok());
+    let anchors = Anchors::new(parsed, Digest256::default());
     if anchors.pool.all().is_empty() {
         let problems: Vec<String> = found.errors.iter().map(ToString::to_string).collect();
         return Err(Error::NoSystemCa(if problems.is_empty() {
@@ -251,22 +258,28 @@ impl Revoked {
     /// Whether a list has the certificate's serial number, regardless of its issuer. This is etcd's rule for incoming
     /// connections.
     pub fn has_serial(&self, certificate: &X509) -> bool {
-        let mut lists = self.0.iter();
-        lists.any(|list| list.serials.contains(certificate.serial()))
+        self.0
+            .iter()
+            .any(|list| list.serials.contains(certificate.serial()))
     }
 
     /// The first revoked certificate of a trusted chain. Only lists of the CAs above a certificate count: a server's
     /// certificate may come from another CA than the clients', with the same serial number.
     pub fn find<'a>(&self, chain: &[&'a X509]) -> Option<&'a X509> {
-        let is_revoked = |at: usize| {
-            let above =
-                |list: &&RevocationList| chain[at..].iter().any(|one| one.issuer == list.issuer);
-            let mut lists = self.0.iter().filter(above);
-            lists.any(|list| list.serials.contains(chain[at].serial()))
+        let is_revoked = |index: usize| {
+            let is_from_issuer_above = |list: &&RevocationList| {
+                chain[index..]
+                    .iter()
+                    .any(|certificate| certificate.issuer == list.issuer)
+            };
+            self.0
+                .iter()
+                .filter(is_from_issuer_above)
+                .any(|list| list.serials.contains(chain[index].serial()))
         };
         (0..chain.len())
-            .find(|at| is_revoked(*at))
-            .map(|at| chain[at])
+            .find(|index| is_revoked(*index))
+            .map(|index| chain[index])
     }
 }
 
@@ -288,9 +301,11 @@ pub(crate) fn parse_crl(sources: &[Source], contents: &[Vec<u8>]) -> Result<Revo
     if lists.is_empty() {
         return Err(source.unusable_error("it holds no revocation list"));
     }
-    let read = lists.iter().map(|list| RevocationList::read(list));
-    let read: Result<Vec<RevocationList>, _> = read.collect();
-    let read =
-        read.map_err(|error| source.unusable_error(format!("it is no revocation list: {error}")));
-    Ok(Revoked(read?))
+    let parsed: Result<Vec<RevocationList>, _> = lists
+        .iter()
+        .map(|list| RevocationList::read(list))
+        .collect();
+    let parsed =
+        parsed.map_err(|error| source.unusable_error(format!("it is no revocation list: {error}")));
+    Ok(Revoked(parsed?))
 }

@@ -10,25 +10,25 @@ use crate::x509::X509;
 pub(crate) type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Why a certificate is refused, and which one.
-struct Note {
+struct Rejection {
     reason: String,
     certificate: Option<X509>,
 }
 
 tokio::task_local! {
-    /// The note of this task's handshake.
-    static NOTE: Cell<Option<Note>>;
+    /// The rejection in this task's handshake.
+    static REJECTION: Cell<Option<Rejection>>;
 }
 
 /// Records why a certificate is rejected. The TLS library chooses the alert by the error's kind, and those kinds cannot
 /// carry a reason.
 pub(crate) fn record_rejection(reason: String, certificate: Option<X509>) {
-    let note = Note {
+    let rejection = Rejection {
         reason,
         certificate,
     };
-    // Outside of `noted` there is no slot, and the note is not needed.
-    let _ = NOTE.try_with(|slot| slot.set(Some(note)));
+    // Outside of `with_rejected_certificate` there is no slot, and the reason is not needed.
+    let _ = REJECTION.try_with(|slot| slot.set(Some(rejection)));
 }
 
 /// Runs a handshake, and gives its error Go's text. For callers that log their errors.
@@ -47,23 +47,23 @@ pub async fn with_go_errors<T, E: Into<BoxError>>(
 pub(crate) async fn with_rejected_certificate<T, E: Into<BoxError>>(
     handshake: impl Future<Output = Result<T, E>>,
 ) -> Result<T, (BoxError, Option<X509>)> {
-    let noted = async {
-        let made = handshake.await;
-        (made, NOTE.with(Cell::take))
+    let scoped = async {
+        let result = handshake.await;
+        (result, REJECTION.with(Cell::take))
     };
-    let (made, note) = NOTE.scope(Cell::default(), noted).await;
-    made.map_err(|error| match note {
-        Some(note) => (note.reason.into(), note.certificate),
+    let (result, rejection) = REJECTION.scope(Cell::default(), scoped).await;
+    result.map_err(|error| match rejection {
+        Some(rejection) => (rejection.reason.into(), rejection.certificate),
         None => {
             let error = error.into();
-            let words = of_tls(error.as_ref()).map(go_error_text);
-            (words.map_or(error, BoxError::from), None)
+            let go_text = find_tls_error(error.as_ref()).map(go_error_text);
+            (go_text.map_or(error, BoxError::from), None)
         }
     })
 }
 
 /// Finds the TLS library's error in a chain of wrapped errors.
-fn of_tls<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a TlsError> {
+fn find_tls_error<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a TlsError> {
     loop {
         if let Some(found) = error.downcast_ref::<TlsError>() {
             return Some(found);
@@ -80,9 +80,10 @@ fn of_tls<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a TlsError> {
 }
 
 /// Whether an I/O error means that the connection closed during the handshake.
-pub(crate) fn is_end(error: &(dyn Error + 'static)) -> bool {
-    let system = error.downcast_ref::<io::Error>();
-    system.is_some_and(|error| error.kind() == io::ErrorKind::UnexpectedEof)
+pub(crate) fn is_unexpected_eof(error: &(dyn Error + 'static)) -> bool {
+    error
+        .downcast_ref::<io::Error>()
+        .is_some_and(|error| error.kind() == io::ErrorKind::UnexpectedEof)
 }
 
 fn go_error_text(error: &TlsError) -> String {
@@ -96,7 +97,7 @@ fn go_error_text(error: &TlsError) -> String {
             | InvalidMessage::UnknownProtocolVersion
             | InvalidMessage::MessageTooLarge,
         ) => "tls: first record does not look like a TLS handshake".to_owned(),
-        TlsError::PeerIncompatible(why) => match why {
+        TlsError::PeerIncompatible(reason) => match reason {
             PeerIncompatible::NoCipherSuitesInCommon => {
                 "tls: no cipher suite supported by both client and server".to_owned()
             }

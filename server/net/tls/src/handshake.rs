@@ -12,7 +12,7 @@ use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 use crate::{
     Tls, addresses,
-    go_errors::{BoxError, is_end, with_rejected_certificate},
+    go_errors::{BoxError, is_unexpected_eof, with_rejected_certificate},
     x509::X509,
 };
 
@@ -42,25 +42,25 @@ pub struct Rejected {
 pub enum Reason {
     /// The client disconnected during the handshake, as TCP probes do.
     #[error("EOF")]
-    Left,
+    Disconnected,
     /// The handshake took too long.
     #[error("the handshake took too long")]
-    Late,
+    TimedOut,
     /// This was the oldest unfinished handshake, and a new connection evicted it.
     #[error("{MAX_HANDSHAKES} later handshakes are under way")]
-    Busy,
+    Evicted,
     /// The listener has no certificate.
     #[error("there is no certificate")]
-    Bare,
+    NoCertificate,
     /// The handshake failed, or the certificate is not valid for the client's address. The text is Go's.
     #[error("{0}")]
     Failed(String),
 }
 
 impl Reason {
-    fn of(error: &BoxError) -> Self {
-        if is_end(error.as_ref()) {
-            Self::Left
+    fn from_error(error: &BoxError) -> Self {
+        if is_unexpected_eof(error.as_ref()) {
+            Self::Disconnected
         } else {
             Self::Failed(error.to_string())
         }
@@ -72,29 +72,29 @@ impl Reason {
 pub struct Acceptor {
     tls: Arc<Tls>,
     check_addresses: bool,
-    names_users: bool,
-    begun: Arc<Mutex<PendingHandshakes>>,
-    limit: Duration,
+    authenticates_users: bool,
+    pending: Arc<Mutex<PendingHandshakes>>,
+    handshake_timeout: Duration,
 }
 
 /// Handshakes in progress, oldest first.
 #[derive(Debug, Default)]
 struct PendingHandshakes {
-    last: u64,
+    last_id: u64,
     /// Dropping a sender aborts its handshake.
-    places: BTreeMap<u64, oneshot::Sender<()>>,
+    by_id: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
 impl PendingHandshakes {
     /// Registers a new handshake, and evicts the oldest if the limit is reached.
-    fn take(&mut self) -> (u64, oneshot::Receiver<()>) {
-        if self.places.len() >= MAX_HANDSHAKES {
-            self.places.pop_first();
+    fn register(&mut self) -> (u64, oneshot::Receiver<()>) {
+        if self.by_id.len() >= MAX_HANDSHAKES {
+            self.by_id.pop_first();
         }
-        self.last += 1;
-        let (place, lost) = oneshot::channel();
-        self.places.insert(self.last, place);
-        (self.last, lost)
+        self.last_id += 1;
+        let (abort, evicted) = oneshot::channel();
+        self.by_id.insert(self.last_id, abort);
+        (self.last_id, evicted)
     }
 }
 
@@ -103,7 +103,7 @@ struct HandshakeGuard<'a>(&'a Mutex<PendingHandshakes>, u64);
 
 impl Drop for HandshakeGuard<'_> {
     fn drop(&mut self) {
-        self.0.lock().places.remove(&self.1);
+        self.0.lock().by_id.remove(&self.1);
     }
 }
 
@@ -114,16 +114,16 @@ impl Acceptor {
         Self {
             tls,
             check_addresses,
-            names_users: false,
-            begun: Arc::default(),
-            limit: HANDSHAKE_TIMEOUT,
+            authenticates_users: false,
+            pending: Arc::default(),
+            handshake_timeout: HANDSHAKE_TIMEOUT,
         }
     }
 
     /// Sets whether common names of client certificates authenticate users.
-    pub fn naming_users(self, names_users: bool) -> Self {
+    pub fn naming_users(self, authenticates_users: bool) -> Self {
         Self {
-            names_users,
+            authenticates_users,
             ..self
         }
     }
@@ -132,8 +132,8 @@ impl Acceptor {
     /// does not authenticate a user.
     pub fn user_of<S>(&self, stream: &TlsStream<S>) -> Option<String> {
         let (_, connection) = stream.get_ref();
-        let shown = connection.peer_certificates().unwrap_or_default();
-        let certificate = shown.first().filter(|_| self.names_users)?;
+        let presented = connection.peer_certificates().unwrap_or_default();
+        let certificate = presented.first().filter(|_| self.authenticates_users)?;
         // It passed the handshake, so it parses.
         let certificate = X509::read(certificate).ok()?;
         Some(certificate.common_name().unwrap_or_default())
@@ -142,22 +142,25 @@ impl Acceptor {
     /// The common names of the client certificate, and of the CA that signed the last certificate of its chain. `None`
     /// if there is no certificate.
     pub fn name_and_ca_of<S>(stream: &TlsStream<S>) -> Option<(String, String)> {
-        let shown = stream.get_ref().1.peer_certificates()?;
-        let own = X509::read(shown.first()?).ok()?;
-        let ca = match shown {
+        let presented = stream.get_ref().1.peer_certificates()?;
+        let leaf = X509::read(presented.first()?).ok()?;
+        let ca = match presented {
             [_, .., last] => X509::read(last).ok()?.issuer(),
-            _ => own.issuer(),
+            _ => leaf.issuer(),
         };
         Some((
-            own.common_name().unwrap_or_default(),
+            leaf.common_name().unwrap_or_default(),
             ca.unwrap_or_default(),
         ))
     }
 
     /// Sets another handshake timeout.
     #[cfg(test)]
-    pub(crate) fn with_timeout(self, limit: Duration) -> Self {
-        Self { limit, ..self }
+    pub(crate) fn with_timeout(self, handshake_timeout: Duration) -> Self {
+        Self {
+            handshake_timeout,
+            ..self
+        }
     }
 
     /// Performs the handshake with a client at `remote`, using the current certificates.
@@ -169,49 +172,58 @@ impl Acceptor {
         stream: S,
         remote: Option<IpAddr>,
     ) -> Result<TlsStream<S>, Rejected> {
-        let (number, lost) = self.begun.lock().take();
-        let _place = HandshakeGuard(&self.begun, number);
-        let (mut server_name, mut refused) = (String::new(), None);
+        let (id, evicted) = self.pending.lock().register();
+        let _guard = HandshakeGuard(&self.pending, id);
+        let mut server_name = String::new();
+        let mut rejected_certificate = None;
+
         // Boxed, or the connection's task would keep this future's memory for its whole life.
         let accepted = Box::pin(async {
-            let mut failed = |(error, certificate): (BoxError, Option<X509>)| {
-                refused = certificate;
-                Reason::of(&error)
+            let mut record_failure = |(error, certificate): (BoxError, Option<X509>)| {
+                rejected_certificate = certificate;
+                Reason::from_error(&error)
             };
             let handshake = async {
-                let config = self.tls.server_config().ok_or(Reason::Bare)?;
+                let config = self.tls.server_config().ok_or(Reason::NoCertificate)?;
                 // Boxed, or each wrapping future would hold a full copy. Many clients may connect and stay silent.
                 let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream);
                 let hello = with_rejected_certificate(Box::new(hello))
                     .await
-                    .map_err(&mut failed)?;
+                    .map_err(&mut record_failure)?;
                 let name = hello.client_hello().server_name().map(str::to_owned);
                 server_name = name.unwrap_or_default();
                 let rest = Box::new(hello.into_stream(config));
-                with_rejected_certificate(rest).await.map_err(&mut failed)
+                with_rejected_certificate(rest)
+                    .await
+                    .map_err(&mut record_failure)
             };
-            let made = timeout(self.limit, handshake).await;
-            let stream = made.unwrap_or(Err(Reason::Late))?;
+            let stream = timeout(self.handshake_timeout, handshake)
+                .await
+                .unwrap_or(Err(Reason::TimedOut))?;
+
             let (_, connection) = stream.get_ref();
-            let shown = connection.peer_certificates().unwrap_or_default();
-            if let (true, Some(remote), Some(shown)) = (self.check_addresses, remote, shown.first())
+            let presented = connection.peer_certificates().unwrap_or_default();
+            if self.check_addresses
+                && let Some(remote) = remote
+                && let Some(presented) = presented.first()
             {
-                let checked = Box::pin(addresses::check(shown, remote));
-                let checked = timeout(SAN_CHECK_TIMEOUT, checked).await;
-                let checked =
-                    checked.unwrap_or_else(|_| Err(format!("lookup {remote}: i/o timeout")));
-                checked.map_err(|error| failed((error.into(), X509::read(shown).ok())))?;
+                let checked = Box::pin(addresses::check(presented, remote));
+                timeout(SAN_CHECK_TIMEOUT, checked)
+                    .await
+                    .unwrap_or_else(|_| Err(format!("lookup {remote}: i/o timeout")))
+                    .map_err(|error| record_failure((error.into(), X509::read(presented).ok())))?;
             }
             Ok(stream)
         });
-        let made = tokio::select! {
-            made = accepted => made,
-            _ = lost => Err(Reason::Busy),
+
+        let result = tokio::select! {
+            result = accepted => result,
+            _ = evicted => Err(Reason::Evicted),
         };
-        made.map_err(|reason| Rejected {
+        result.map_err(|reason| Rejected {
             reason,
             server_name,
-            certificate: refused.map(Box::new),
+            certificate: rejected_certificate.map(Box::new),
         })
     }
 }

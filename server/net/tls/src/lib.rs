@@ -65,7 +65,7 @@ pub struct Options {
     pub client_certificate: Option<Pair>,
     /// Whether that certificate must not have a common name. A server would treat the name as a user, and give that
     /// user's permissions to every client whose calls are forwarded.
-    pub nameless_calls: bool,
+    pub forbids_common_name: bool,
     /// The trusted CA bundle; the system's CAs when `None`. If it is set, all clients must present a certificate.
     pub trusted_ca: Option<PathBuf>,
     /// Whether all clients must present a certificate.
@@ -75,9 +75,9 @@ pub struct Options {
     /// Which trusted certificates are allowed.
     pub allowed: Allowed,
     /// Whether outgoing connections trust any certificate, because members use self-signed ones.
-    pub self_signed_pair: bool,
+    pub insecure_skip_verify: bool,
     /// The name that a server's certificate must be valid for.
-    pub called: ExpectedName,
+    pub expected_name: ExpectedName,
     /// The minimum TLS version.
     pub min_version: Version,
     /// The maximum TLS version; no limit when `None`.

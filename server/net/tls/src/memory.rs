@@ -12,7 +12,7 @@ use crate::{
     Error, ExpectedName, Options,
     files::{self, Anchors, Identity, Source},
     reload, suites,
-    trust::{Allowed, Clients, Servers},
+    trust::{Allowed, ClientVerifier, ServerVerifier},
 };
 
 fn source(what: &'static str) -> Source {
@@ -59,18 +59,19 @@ pub fn client_config(
 /// # Errors
 /// An input is invalid, or the first check of the certificate that fails.
 pub fn check(trusted: &str, certificate: &str, key: &str, host: &str) -> Result<(), Error> {
-    check_with(trusted, certificate, key, |anchors, sent, algorithms| {
-        let servers = Servers {
+    check_with(trusted, certificate, key, |anchors, chain, algorithms| {
+        let servers = ServerVerifier {
             anchors: Some(anchors),
-            called: ExpectedName::Host,
+            expected_name: ExpectedName::Host,
             revoked: None,
             allowed: Allowed::All,
             algorithms,
         };
         let refused = |error: String| format!("for {host}: {error}");
         let name = ServerName::try_from(host).map_err(|error| refused(error.to_string()))?;
-        let verified = servers.verify(&sent[0], &sent[1..], &name, UnixTime::now());
-        verified.map_err(|error| refused(error.to_string()))
+        servers
+            .verify(&chain[0], &chain[1..], &name, UnixTime::now())
+            .map_err(|error| refused(error.to_string()))
     })
 }
 
@@ -79,15 +80,16 @@ pub fn check(trusted: &str, certificate: &str, key: &str, host: &str) -> Result<
 /// # Errors
 /// As for [`check`].
 pub fn check_client(trusted: &str, certificate: &str, key: &str) -> Result<(), Error> {
-    check_with(trusted, certificate, key, |anchors, sent, algorithms| {
-        let clients = Clients {
+    check_with(trusted, certificate, key, |anchors, chain, algorithms| {
+        let clients = ClientVerifier {
             anchors,
             revoked: None,
             allowed: Allowed::All,
             algorithms,
         };
-        let verified = clients.verify(&sent[0], &sent[1..], UnixTime::now());
-        verified.map_err(|error| error.to_string())
+        clients
+            .verify(&chain[0], &chain[1..], UnixTime::now())
+            .map_err(|error| error.to_string())
     })
 }
 

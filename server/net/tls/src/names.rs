@@ -16,7 +16,7 @@ const URI: u32 = 6;
 const ADDRESS: u32 = 7;
 
 /// From this many names on, an error gives only their number.
-const MAX_LISTED: usize = 100;
+const MAX_LISTED_NAMES: usize = 100;
 
 /// The alternative names of a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,10 +30,10 @@ pub(crate) struct AltNames {
 impl AltNames {
     pub fn read(extension: &mut SliceReader<'_>) -> Result<Self, Malformed> {
         let mut found = Self::default();
-        let mut all = read_sequence(extension, "invalid subject alternative names")?;
-        while !all.is_finished() {
-            let name = AnyRef::decode(&mut all);
-            let name = name.map_err(|_| Malformed("invalid subject alternative name"))?;
+        let mut names = read_sequence(extension, "invalid subject alternative names")?;
+        while !names.is_finished() {
+            let name = AnyRef::decode(&mut names)
+                .map_err(|_| Malformed("invalid subject alternative name"))?;
             match (tag_number(name.tag()), name.value()) {
                 (Some(EMAIL), text) => found
                     .emails
@@ -42,11 +42,11 @@ impl AltNames {
                     .hosts
                     .push(parse_ascii(text, "SAN dNSName is malformed")?),
                 (Some(URI), text) => {
-                    let what = "SAN uniformResourceIdentifier is malformed";
+                    let error_text = "SAN uniformResourceIdentifier is malformed";
                     if text.iter().any(u8::is_ascii_control) {
-                        return Err(Malformed(what));
+                        return Err(Malformed(error_text));
                     }
-                    found.uris.push(parse_ascii(text, what)?);
+                    found.uris.push(parse_ascii(text, error_text)?);
                 }
                 (Some(ADDRESS), bytes) => {
                     let address = address(bytes).ok_or(Malformed("cannot parse IP address"))?;
@@ -65,53 +65,53 @@ impl AltNames {
     }
 
     /// Whether a certificate with these names is valid for a host name or an address.
-    pub fn is_for(&self, host: &str) -> bool {
-        let bare = host
+    pub fn is_valid_for(&self, host: &str) -> bool {
+        let unbracketed = host
             .strip_prefix('[')
             .and_then(|host| host.strip_suffix(']'));
-        if let Ok(address) = bare.unwrap_or(host).parse::<IpAddr>() {
-            let mut own = self.addresses.iter().map(IpAddr::to_canonical);
-            return own.any(|own| own == address.to_canonical());
+        if let Ok(address) = unbracketed.unwrap_or(host).parse::<IpAddr>() {
+            let mut sans = self.addresses.iter().map(IpAddr::to_canonical);
+            return sans.any(|san| san == address.to_canonical());
         }
-        let is_valid = is_host(host.strip_suffix('.').unwrap_or(host), false);
-        self.hosts.iter().any(|own| {
-            if is_valid && is_host(own, true) {
-                matches(own, host)
+        let is_valid = is_valid_hostname(host.strip_suffix('.').unwrap_or(host), false);
+        self.hosts.iter().any(|san| {
+            if is_valid && is_valid_hostname(san, true) {
+                matches_pattern(san, host)
             } else {
                 // Names that are invalid in DNS are common where DNS is not used.
-                !matches!(host, "" | ".") && own.eq_ignore_ascii_case(host)
+                !matches!(host, "" | ".") && san.eq_ignore_ascii_case(host)
             }
         })
     }
 
     /// Go's error text for a certificate with these names and this common name that is not valid for a host.
     pub fn mismatch_error(&self, host: &str, common_name: Option<&str>) -> String {
-        if self.is_empty() && common_name.is_some_and(|name| matches(name, host)) {
+        if self.is_empty() && common_name.is_some_and(|name| matches_pattern(name, host)) {
             return "x509: certificate relies on legacy Common Name field, use SANs instead"
                 .to_owned();
         }
         let is_address = host.parse::<IpAddr>().is_ok();
-        let own: Vec<String> = if is_address {
+        let sans: Vec<String> = if is_address {
             self.addresses.iter().map(IpAddr::to_string).collect()
         } else {
             self.hosts.clone()
         };
-        match (is_address, own.len()) {
+        match (is_address, sans.len()) {
             (true, 0) => format!(
                 "x509: cannot validate certificate for {host} because it doesn't contain any IP SANs"
             ),
             (false, 0) => {
                 format!("x509: certificate is not valid for any names, but wanted to match {host}")
             }
-            (true, count @ MAX_LISTED..) => {
+            (true, count @ MAX_LISTED_NAMES..) => {
                 format!("x509: certificate is valid for {count} IP SANs, but none matched {host}")
             }
-            (false, count @ MAX_LISTED..) => {
+            (false, count @ MAX_LISTED_NAMES..) => {
                 format!("x509: certificate is valid for {count} names, but none matched {host}")
             }
             _ => format!(
                 "x509: certificate is valid for {}, not {host}",
-                own.join(", ")
+                sans.join(", ")
             ),
         }
     }
@@ -119,7 +119,7 @@ impl AltNames {
 
 /// Whether a name is valid in DNS. Underscores are allowed, because they are common. The first label of a pattern may
 /// be a wildcard.
-fn is_host(name: &str, is_pattern: bool) -> bool {
+fn is_valid_hostname(name: &str, is_pattern: bool) -> bool {
     let is_label = |label: &str| {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
         !label.is_empty() && !label.starts_with('-') && label.bytes().all(is_allowed)
@@ -132,7 +132,7 @@ fn is_host(name: &str, is_pattern: bool) -> bool {
 }
 
 /// Whether a valid pattern matches a valid name.
-fn matches(pattern: &str, host: &str) -> bool {
+fn matches_pattern(pattern: &str, host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host);
     let same = |pattern: &str, host: &str| pattern.eq_ignore_ascii_case(host);
     match (pattern.strip_prefix("*."), host.split_once('.')) {
@@ -161,12 +161,14 @@ struct Subtrees {
 impl NameConstraints {
     /// Parses the extension. Also returns whether all its name types are known.
     pub fn read(extension: &mut SliceReader<'_>) -> Result<(Self, bool), Malformed> {
-        let what = "invalid NameConstraints extension";
-        let mut parts = read_sequence(extension, what)?;
-        let permitted = read_optional(&mut parts, context_tag(0, true), what)?.unwrap_or_default();
-        let excluded = read_optional(&mut parts, context_tag(1, true), what)?.unwrap_or_default();
+        let error_text = "invalid NameConstraints extension";
+        let mut parts = read_sequence(extension, error_text)?;
+        let permitted =
+            read_optional(&mut parts, context_tag(0, true), error_text)?.unwrap_or_default();
+        let excluded =
+            read_optional(&mut parts, context_tag(1, true), error_text)?.unwrap_or_default();
         if !parts.is_finished() || !extension.is_finished() {
-            return Err(Malformed(what));
+            return Err(Malformed(error_text));
         }
         if permitted.is_empty() && excluded.is_empty() {
             return Err(Malformed("empty name constraints extension"));
@@ -190,13 +192,20 @@ impl NameConstraints {
                 IpAddr::V4(address) => address.octets().to_vec(),
                 IpAddr::V6(address) => address.octets().to_vec(),
             };
-            let is_in = |(network, mask): &(Vec<u8>, Vec<u8>)| {
+            let is_in_network = |(network, mask): &(Vec<u8>, Vec<u8>)| {
                 let masked = bytes.iter().zip(mask).map(|(byte, mask)| byte & mask);
                 network.len() == bytes.len() && masked.eq(network.iter().copied())
             };
             let lists = (&self.permitted.networks, &self.excluded.networks);
-            check_name(lists, "IP address", &address.to_string(), is_in, is_in)?;
+            check_name(
+                lists,
+                "IP address",
+                &address.to_string(),
+                is_in_network,
+                is_in_network,
+            )?;
         }
+
         for host in &names.hosts {
             if !is_domain(host) {
                 return Err(format!("x509: cannot parse dnsName {host:?}"));
@@ -204,25 +213,29 @@ impl NameConstraints {
             let lists = (&self.permitted.hosts, &self.excluded.hosts);
             check_domain(lists, "DNS name", host, host)?;
         }
+
         for uri in &names.uris {
-            let host = host_of(uri);
-            let host = host.ok_or_else(|| {
+            let host = uri_host(uri).ok_or_else(|| {
                 format!("URI {uri:?} has no host that constraints could be compared with")
             })?;
             let lists = (&self.permitted.uris, &self.excluded.uris);
             check_domain(lists, "URI", uri, host)?;
         }
+
         for email in &names.emails {
             let parts = split_mailbox(email);
-            let (own, domain) =
+            let (local_part, domain) =
                 parts.ok_or_else(|| format!("cannot parse rfc822Name {email:?}"))?;
-            let fits = |constraint: &str, is_excluded: bool| match split_mailbox(constraint) {
-                Some((user, at)) => user == own && at.eq_ignore_ascii_case(domain),
-                None => is_below(constraint, domain, is_excluded),
-            };
+            let matches_email =
+                |constraint: &str, is_excluded: bool| match split_mailbox(constraint) {
+                    Some((user, constraint_domain)) => {
+                        user == local_part && constraint_domain.eq_ignore_ascii_case(domain)
+                    }
+                    None => matches_constraint(constraint, domain, is_excluded),
+                };
             let lists = (&self.permitted.emails, &self.excluded.emails);
-            let (permitted, excluded) =
-                (|it: &String| fits(it, false), |it: &String| fits(it, true));
+            let permitted = |constraint: &String| matches_email(constraint, false);
+            let excluded = |constraint: &String| matches_email(constraint, true);
             check_name(lists, "email address", email, permitted, excluded)?;
         }
         Ok(())
@@ -231,13 +244,14 @@ impl NameConstraints {
 
 impl Subtrees {
     fn read(list: &[u8]) -> Result<(Self, bool), Malformed> {
-        let what = "invalid NameConstraints extension";
+        let error_text = "invalid NameConstraints extension";
         let mut found = Self::default();
-        let mut knows_all = true;
-        let mut all = reader(list, what)?;
-        while !all.is_finished() {
-            let mut subtree = read_sequence(&mut all, what)?;
-            let base = AnyRef::decode(&mut subtree).map_err(|_| Malformed(what))?;
+        let mut are_all_known = true;
+        let mut subtrees = reader(list, error_text)?;
+
+        while !subtrees.is_finished() {
+            let mut subtree = read_sequence(&mut subtrees, error_text)?;
+            let base = AnyRef::decode(&mut subtree).map_err(|_| Malformed(error_text))?;
             let text = || parse_ascii(base.value(), "invalid constraint value");
             match tag_number(base.tag()) {
                 Some(HOST) => found.hosts.push(parse_constraint(text()?)?),
@@ -263,10 +277,10 @@ impl Subtrees {
                     let network = network.iter().zip(mask).map(|(byte, mask)| byte & mask);
                     found.networks.push((network.collect(), mask.to_vec()));
                 }
-                _ => knows_all = false,
+                _ => are_all_known = false,
             }
         }
-        Ok((found, knows_all))
+        Ok((found, are_all_known))
     }
 }
 
@@ -296,25 +310,28 @@ fn check_domain(
     name: &str,
     domain: &str,
 ) -> Result<(), String> {
-    let permitted = |constraint: &String| is_below(constraint, domain, false);
-    let excluded = |constraint: &String| is_below(constraint, domain, true);
+    let permitted = |constraint: &String| matches_constraint(constraint, domain, false);
+    let excluded = |constraint: &String| matches_constraint(constraint, domain, true);
     check_name(lists, kind, name, permitted, excluded)
 }
 
 /// Whether a domain equals a constraint or is a subdomain of it. A constraint with a leading dot matches only
 /// subdomains. A wildcard counts as excluded if it would match an excluded name.
-fn is_below(constraint: &str, domain: &str, is_excluded: bool) -> bool {
-    let (constraint, domain) = (constraint.to_ascii_lowercase(), domain.to_ascii_lowercase());
+fn matches_constraint(constraint: &str, domain: &str, is_excluded: bool) -> bool {
+    let constraint = constraint.to_ascii_lowercase();
+    let domain = domain.to_ascii_lowercase();
     if is_excluded && domain.starts_with('*') {
-        let rest = |name: &str| name.split_once('.').map(|(_, rest)| rest.to_owned());
-        if rest(&constraint).is_some_and(|own| rest(&domain).is_some_and(|other| other == own)) {
+        let parent = |name: &str| name.split_once('.').map(|(_, rest)| rest.to_owned());
+        if parent(&constraint).is_some_and(|constraint_parent| {
+            parent(&domain).is_some_and(|domain_parent| domain_parent == constraint_parent)
+        }) {
             return true;
         }
     }
     match domain.strip_suffix(constraint.as_str()) {
         Some(before) => {
-            let is_whole = constraint.is_empty() || constraint.starts_with('.');
-            is_whole || before.is_empty() || before.ends_with('.')
+            let needs_no_boundary = constraint.is_empty() || constraint.starts_with('.');
+            needs_no_boundary || before.is_empty() || before.ends_with('.')
         }
         None => false,
     }
@@ -345,7 +362,7 @@ fn is_domain(name: &str) -> bool {
 }
 
 /// The host name of a URI; `None` if it has no host, or an IP address.
-fn host_of(uri: &str) -> Option<&str> {
+fn uri_host(uri: &str) -> Option<&str> {
     let (_, rest) = uri.split_once("://")?;
     let authority = rest.split(['/', '?', '#']).next()?;
     let host = authority.rsplit('@').next()?;
@@ -361,8 +378,8 @@ fn host_of(uri: &str) -> Option<&str> {
 fn is_mask(mask: &[u8]) -> bool {
     let ones: u32 = mask.iter().map(|byte| byte.leading_ones()).sum();
     let set: u32 = mask.iter().map(|byte| byte.count_ones()).sum();
-    let whole = mask.iter().take_while(|byte| **byte == 0xff).count();
-    ones == set && mask.iter().skip(whole + 1).all(|byte| *byte == 0)
+    let full_bytes = mask.iter().take_while(|byte| **byte == 0xff).count();
+    ones == set && mask.iter().skip(full_bytes + 1).all(|byte| *byte == 0)
 }
 
 /// The number of a context-specific tag.
@@ -376,15 +393,16 @@ fn tag_number(tag: Tag) -> Option<u32> {
     }
 }
 
-fn parse_ascii(bytes: &[u8], what: &'static str) -> Result<String, Malformed> {
+fn parse_ascii(bytes: &[u8], error_text: &'static str) -> Result<String, Malformed> {
     match std::str::from_utf8(bytes) {
         Ok(text) if text.is_ascii() => Ok(text.to_owned()),
-        _ => Err(Malformed(what)),
+        _ => Err(Malformed(error_text)),
     }
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {
-    let four = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    four.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+    <[u8; 4]>::try_from(bytes)
+        .map(IpAddr::from)
+        .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
         .ok()
 }

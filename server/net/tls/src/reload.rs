@@ -17,14 +17,14 @@ use crate::{
     Error, Options,
     files::{self, Anchors, Digest256, Identity, Revoked, Source, digest},
     suites,
-    trust::{Clients, Servers},
+    trust::{ClientVerifier, ServerVerifier},
 };
 
 /// How often the files are polled.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The system's CAs, loaded on first use. Few configurations need them.
-static SYSTEM: LazyLock<Result<Arc<Anchors>, Error>> =
+static SYSTEM_ANCHORS: LazyLock<Result<Arc<Anchors>, Error>> =
     LazyLock::new(|| files::system_anchors().map(Arc::new));
 
 /// The current TLS configuration of one side. A reload does not affect open connections.
@@ -33,15 +33,15 @@ pub struct Tls {
     name: &'static str,
     options: Options,
     provider: Arc<CryptoProvider>,
-    parts: Mutex<LoadedFiles>,
-    current: ArcSwap<Current>,
-    /// Separate from `parts`, which stay locked while files are read.
-    standing: ArcSwap<TlsState>,
+    loaded: Mutex<LoadedFiles>,
+    current: ArcSwap<Configs>,
+    /// Separate from `loaded`, which stay locked while files are read.
+    state: ArcSwap<TlsState>,
 }
 
 /// The configurations that handshakes use.
 #[derive(Debug)]
-struct Current {
+struct Configs {
     server: Option<Arc<ServerConfig>>,
     /// `None` if it needs the system's CAs and no outgoing connection was made yet.
     client: Option<Arc<ClientConfig>>,
@@ -50,12 +50,12 @@ struct Current {
 /// The parsed files.
 #[derive(Debug)]
 struct LoadedFiles {
-    identity: Option<Part<Identity>>,
-    client_identity: Option<Part<Identity>>,
-    anchors: Option<Part<Anchors>>,
-    revoked: Option<Part<Revoked>>,
+    identity: Option<FileGroup<Identity>>,
+    client_identity: Option<FileGroup<Identity>>,
+    anchors: Option<FileGroup<Anchors>>,
+    revoked: Option<FileGroup<Revoked>>,
     /// Whether an outgoing connection has needed the system's CAs.
-    system: bool,
+    needs_system_anchors: bool,
     reloads: u64,
     failures: u64,
 }
@@ -86,21 +86,23 @@ impl Tls {
     /// The first invalid file or setting.
     pub fn load(name: &'static str, options: Options) -> Result<Arc<Self>, Error> {
         let provider = suites::provider(&options)?;
-        let identity =
-            |pair: Option<&crate::Pair>, nameless: bool| -> Result<Option<Part<Identity>>, Error> {
-                let Some(pair) = pair else {
-                    return Ok(None);
-                };
-                let provider = Arc::clone(&provider);
-                let part = Part::load(files::pair_sources(pair), move |sources, contents| {
-                    if nameless {
-                        files::reject_common_name(sources, contents)?;
-                    }
-                    files::identity(sources, contents, &provider)
-                })?;
-                warn_of_time(name, &part.value);
-                Ok(Some(part))
+        let identity = |pair: Option<&crate::Pair>,
+                        forbids_name: bool|
+         -> Result<Option<FileGroup<Identity>>, Error> {
+            let Some(pair) = pair else {
+                return Ok(None);
             };
+            let provider = Arc::clone(&provider);
+            let group = FileGroup::load(files::pair_sources(pair), move |sources, contents| {
+                if forbids_name {
+                    files::reject_common_name(sources, contents)?;
+                }
+                files::identity(sources, contents, &provider)
+            })?;
+            warn_if_not_valid_now(name, &group.value);
+            Ok(Some(group))
+        };
+
         let source = |what, path: Option<&std::path::PathBuf>| {
             let source = |path: &std::path::PathBuf| Source {
                 what,
@@ -110,28 +112,33 @@ impl Tls {
         };
         let anchors = source("the trusted CA file", options.trusted_ca.as_ref());
         let revoked = source("the revocation list", options.revoked.as_ref());
-        let parts = LoadedFiles {
+
+        let loaded = LoadedFiles {
             identity: identity(options.certificate.as_ref(), false)?,
-            client_identity: identity(options.client_certificate.as_ref(), options.nameless_calls)?,
+            client_identity: identity(
+                options.client_certificate.as_ref(),
+                options.forbids_common_name,
+            )?,
             anchors: anchors
-                .map(|sources| Part::load(sources, files::parse_ca_bundle))
+                .map(|sources| FileGroup::load(sources, files::parse_ca_bundle))
                 .transpose()?,
             revoked: revoked
-                .map(|sources| Part::load(sources, files::parse_crl))
+                .map(|sources| FileGroup::load(sources, files::parse_crl))
                 .transpose()?,
-            system: false,
+            needs_system_anchors: false,
             reloads: 0,
             failures: 0,
         };
-        let current = parts.build(&options, &provider)?;
-        let standing = parts.status(name);
+
+        let current = loaded.build(&options, &provider)?;
+        let state = loaded.status(name);
         Ok(Arc::new(Self {
             name,
             options,
             provider,
-            parts: Mutex::new(parts),
+            loaded: Mutex::new(loaded),
             current: ArcSwap::from_pointee(current),
-            standing: ArcSwap::from_pointee(standing),
+            state: ArcSwap::from_pointee(state),
         }))
     }
 
@@ -148,9 +155,9 @@ impl Tls {
         if let Some(client) = &self.current.load().client {
             return Ok(Arc::clone(client));
         }
-        let mut parts = self.parts.lock();
-        parts.system = true;
-        let current = parts.build(&self.options, &self.provider)?;
+        let mut loaded = self.loaded.lock();
+        loaded.needs_system_anchors = true;
+        let current = loaded.build(&self.options, &self.provider)?;
         let client = current.client.clone();
         self.current.store(Arc::new(current));
         client.ok_or_else(|| Error::Settings("calls cannot be made".to_owned()))
@@ -158,8 +165,8 @@ impl Tls {
 
     /// Polls the files forever. Returns at once if there are none.
     pub async fn reload_on_change(self: Arc<Self>) {
-        while self.parts.lock().has_files() {
-            tokio::time::sleep(POLL).await;
+        while self.loaded.lock().has_files() {
+            tokio::time::sleep(POLL_INTERVAL).await;
             let tls = Arc::clone(&self);
             // A hanging file system must not block the runtime.
             let _ = tokio::task::spawn_blocking(move || tls.refresh()).await;
@@ -168,42 +175,42 @@ impl Tls {
 
     /// Polls the files once.
     pub(crate) fn refresh(&self) {
-        let mut parts = self.parts.lock();
-        let mut is_new = false;
-        for seen in parts.poll() {
-            match seen {
-                PollOutcome::Same => {}
-                PollOutcome::New => is_new = true,
-                PollOutcome::Unusable(error) => self.record_failure(&mut parts, &error),
+        let mut loaded = self.loaded.lock();
+        let mut has_changed = false;
+        for outcome in loaded.poll() {
+            match outcome {
+                PollOutcome::Unchanged => {}
+                PollOutcome::Changed => has_changed = true,
+                PollOutcome::Unusable(error) => self.record_failure(&mut loaded, &error),
             }
         }
-        if is_new {
-            match parts.build(&self.options, &self.provider) {
-                Ok(current) => self.record_reload(&mut parts, current),
-                Err(error) => self.record_failure(&mut parts, &error),
+        if has_changed {
+            match loaded.build(&self.options, &self.provider) {
+                Ok(current) => self.record_reload(&mut loaded, current),
+                Err(error) => self.record_failure(&mut loaded, &error),
             }
         }
-        self.standing.store(Arc::new(parts.status(self.name)));
+        self.state.store(Arc::new(loaded.status(self.name)));
     }
 
-    fn record_reload(&self, parts: &mut LoadedFiles, current: Current) {
+    fn record_reload(&self, loaded: &mut LoadedFiles, current: Configs) {
         self.current.store(Arc::new(current));
-        parts.reloads += 1;
-        let standing = parts.status(self.name);
+        loaded.reloads += 1;
+        let state = loaded.status(self.name);
         info!(
             listener = self.name,
-            not_after = standing.not_after,
-            bundle_sha256 = standing.bundle_sha256,
+            not_after = state.not_after,
+            bundle_sha256 = state.bundle_sha256,
             "reloaded TLS files"
         );
-        let identities = parts.identity.iter().chain(&parts.client_identity);
+        let identities = loaded.identity.iter().chain(&loaded.client_identity);
         for identity in identities {
-            warn_of_time(self.name, &identity.value);
+            warn_if_not_valid_now(self.name, &identity.value);
         }
     }
 
-    fn record_failure(&self, parts: &mut LoadedFiles, error: &Error) {
-        parts.failures += 1;
+    fn record_failure(&self, loaded: &mut LoadedFiles, error: &Error) {
+        loaded.failures += 1;
         warn!(
             listener = self.name,
             %error,
@@ -213,12 +220,12 @@ impl Tls {
 
     /// The TLS state, for metrics.
     pub fn status(&self) -> Arc<TlsState> {
-        self.standing.load_full()
+        self.state.load_full()
     }
 }
 
 /// Warns about a certificate outside its validity period. As in etcd it is still used, and clients decide.
-fn warn_of_time(name: &'static str, identity: &Identity) {
+fn warn_if_not_valid_now(name: &'static str, identity: &Identity) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now = i64::try_from(now.unwrap_or_default().as_secs()).unwrap_or(i64::MAX);
     if now > identity.not_after {
@@ -243,33 +250,35 @@ impl LoadedFiles {
     }
 
     fn poll(&mut self) -> Vec<PollOutcome> {
-        let seen = [
-            self.identity.as_mut().map(Part::poll),
-            self.client_identity.as_mut().map(Part::poll),
-            self.anchors.as_mut().map(Part::poll),
-            self.revoked.as_mut().map(Part::poll),
+        let outcomes = [
+            self.identity.as_mut().map(FileGroup::poll),
+            self.client_identity.as_mut().map(FileGroup::poll),
+            self.anchors.as_mut().map(FileGroup::poll),
+            self.revoked.as_mut().map(FileGroup::poll),
         ];
-        seen.into_iter().flatten().collect()
+        outcomes.into_iter().flatten().collect()
     }
 
     fn is_failing(&self) -> bool {
         let failing = [
-            self.identity.as_ref().is_some_and(Part::is_failing),
-            self.client_identity.as_ref().is_some_and(Part::is_failing),
-            self.anchors.as_ref().is_some_and(Part::is_failing),
-            self.revoked.as_ref().is_some_and(Part::is_failing),
+            self.identity.as_ref().is_some_and(FileGroup::is_failing),
+            self.client_identity
+                .as_ref()
+                .is_some_and(FileGroup::is_failing),
+            self.anchors.as_ref().is_some_and(FileGroup::is_failing),
+            self.revoked.as_ref().is_some_and(FileGroup::is_failing),
         ];
         failing.contains(&true)
     }
 
     fn status(&self, name: &'static str) -> TlsState {
         let bundle = self.anchors.as_ref();
-        let until = |part: &Part<Identity>| part.value.not_after;
+        let not_after = |group: &FileGroup<Identity>| group.value.not_after;
         TlsState {
             name,
-            bundle_sha256: bundle.map(|part| hex::encode(part.value.sha256)),
-            not_after: self.identity.as_ref().map(until),
-            client_not_after: self.client_identity.as_ref().map(until),
+            bundle_sha256: bundle.map(|group| hex::encode(group.value.sha256)),
+            not_after: self.identity.as_ref().map(not_after),
+            client_not_after: self.client_identity.as_ref().map(not_after),
             reloads: self.reloads,
             failures: self.failures,
             failing: self.is_failing(),
@@ -277,28 +286,33 @@ impl LoadedFiles {
     }
 
     fn anchors(&self) -> Option<Arc<Anchors>> {
-        self.anchors.as_ref().map(|part| Arc::clone(&part.value))
+        self.anchors.as_ref().map(|group| Arc::clone(&group.value))
     }
 
     fn revoked(&self) -> Option<Arc<Revoked>> {
-        self.revoked.as_ref().map(|part| Arc::clone(&part.value))
+        self.revoked.as_ref().map(|group| Arc::clone(&group.value))
     }
 
-    fn build(&self, options: &Options, provider: &Arc<CryptoProvider>) -> Result<Current, Error> {
+    fn build(&self, options: &Options, provider: &Arc<CryptoProvider>) -> Result<Configs, Error> {
         let server = match &self.identity {
             Some(identity) => Some(self.server(options, provider, &identity.value)?),
             None => None,
         };
-        let anchors = match (options.self_signed_pair, self.anchors()) {
+
+        // The outer `None`: no client configuration yet. The inner one: trust any certificate.
+        let anchors = match (options.insecure_skip_verify, self.anchors()) {
             (true, _) => Some(None),
             (false, Some(anchors)) => Some(Some(anchors)),
-            (false, None) if self.system => Some(Some(SYSTEM.clone()?)),
+            (false, None) if self.needs_system_anchors => Some(Some(SYSTEM_ANCHORS.clone()?)),
             (false, None) => None,
         };
         let client = match anchors {
             Some(anchors) => {
-                let identity = self.client_identity.as_ref().or(self.identity.as_ref());
-                let identity = identity.map(|part| part.value.as_ref());
+                let identity = self
+                    .client_identity
+                    .as_ref()
+                    .or(self.identity.as_ref())
+                    .map(|group| group.value.as_ref());
                 Some(build_client_config(
                     options,
                     provider,
@@ -309,7 +323,7 @@ impl LoadedFiles {
             }
             None => None,
         };
-        Ok(Current { server, client })
+        Ok(Configs { server, client })
     }
 
     fn server(
@@ -324,9 +338,9 @@ impl LoadedFiles {
         let builder = if options.client_cert_auth || options.trusted_ca.is_some() {
             let anchors = match self.anchors() {
                 Some(anchors) => anchors,
-                None => SYSTEM.clone()?,
+                None => SYSTEM_ANCHORS.clone()?,
             };
-            builder.with_client_cert_verifier(Arc::new(Clients {
+            builder.with_client_cert_verifier(Arc::new(ClientVerifier {
                 anchors,
                 revoked: self.revoked(),
                 allowed: options.allowed.clone(),
@@ -335,8 +349,8 @@ impl LoadedFiles {
         } else {
             builder.with_no_client_auth()
         };
-        let shown = SingleCertAndKey::from(Arc::clone(&identity.key));
-        let mut config = builder.with_cert_resolver(Arc::new(shown));
+        let resolver = SingleCertAndKey::from(Arc::clone(&identity.key));
+        let mut config = builder.with_cert_resolver(Arc::new(resolver));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         // A resumed session would skip certificate verification, although the certificate may be revoked or its CA
         // removed by then. Connections are long-lived, so disabling resumption costs little.
@@ -355,9 +369,9 @@ pub(crate) fn build_client_config(
     revoked: Option<Arc<Revoked>>,
     identity: Option<&Identity>,
 ) -> Result<Arc<ClientConfig>, Error> {
-    let verifier = Servers {
+    let verifier = ServerVerifier {
         anchors,
-        called: options.called.clone(),
+        expected_name: options.expected_name.clone(),
         revoked,
         allowed: options.allowed.clone(),
         algorithms: provider.signature_verification_algorithms,
@@ -369,8 +383,8 @@ pub(crate) fn build_client_config(
         .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match identity {
         Some(identity) => {
-            let shown = SingleCertAndKey::from(Arc::clone(&identity.key));
-            builder.with_client_cert_resolver(Arc::new(shown))
+            let resolver = SingleCertAndKey::from(Arc::clone(&identity.key));
+            builder.with_client_cert_resolver(Arc::new(resolver))
         }
         None => builder.with_no_client_auth(),
     };
@@ -382,13 +396,13 @@ pub(crate) fn build_client_config(
 type Parse<T> = Box<dyn Fn(&[Source], &[Vec<u8>]) -> Result<T, Error> + Send + Sync>;
 
 /// Files that are reloaded together.
-struct Part<T> {
+struct FileGroup<T> {
     sources: Vec<Source>,
     parse: Parse<T>,
     value: Arc<T>,
     /// The digest of the contents that `value` was parsed from.
     digest: Digest256,
-    refused: Option<RejectedContents>,
+    rejected: Option<RejectedContents>,
 }
 
 /// Contents that cannot be used.
@@ -402,20 +416,20 @@ struct RejectedContents {
 /// The result of polling files.
 enum PollOutcome {
     /// The contents are in use, or their error was already reported.
-    Same,
-    New,
+    Unchanged,
+    Changed,
     Unusable(Error),
 }
 
-impl<T> std::fmt::Debug for Part<T> {
+impl<T> std::fmt::Debug for FileGroup<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Part")
+        f.debug_struct("FileGroup")
             .field("sources", &self.sources)
             .finish_non_exhaustive()
     }
 }
 
-impl<T> Part<T> {
+impl<T> FileGroup<T> {
     fn load(
         sources: Vec<Source>,
         parse: impl Fn(&[Source], &[Vec<u8>]) -> Result<T, Error> + Send + Sync + 'static,
@@ -426,13 +440,14 @@ impl<T> Part<T> {
             digest: digest(&contents),
             parse: Box::new(parse),
             sources,
-            refused: None,
+            rejected: None,
         })
     }
 
     fn is_failing(&self) -> bool {
-        let refused = self.refused.as_ref();
-        refused.is_some_and(|refused| refused.error.is_none())
+        self.rejected
+            .as_ref()
+            .is_some_and(|rejected| rejected.error.is_none())
     }
 
     /// Polls the files, and loads new contents if they are valid. Invalid contents are reported only if the next poll
@@ -443,29 +458,31 @@ impl<T> Part<T> {
             Ok(contents) => digest(contents),
             Err(error) => digest(&[error.to_string().into_bytes()]),
         };
+
         if digest == self.digest {
-            self.refused = None;
-            return PollOutcome::Same;
+            self.rejected = None;
+            return PollOutcome::Unchanged;
         }
-        if let Some(refused) = &mut self.refused
-            && refused.digest == digest
+        if let Some(rejected) = &mut self.rejected
+            && rejected.digest == digest
         {
-            return refused
+            return rejected
                 .error
                 .take()
-                .map_or(PollOutcome::Same, PollOutcome::Unusable);
+                .map_or(PollOutcome::Unchanged, PollOutcome::Unusable);
         }
+
         match contents.and_then(|contents| (self.parse)(&self.sources, &contents)) {
             Ok(value) => {
                 self.value = Arc::new(value);
                 self.digest = digest;
-                self.refused = None;
-                PollOutcome::New
+                self.rejected = None;
+                PollOutcome::Changed
             }
             Err(error) => {
                 let error = Some(error);
-                self.refused = Some(RejectedContents { digest, error });
-                PollOutcome::Same
+                self.rejected = Some(RejectedContents { digest, error });
+                PollOutcome::Unchanged
             }
         }
     }

@@ -34,12 +34,12 @@ pub fn self_signed_pair(folder: &Path, hosts: &[String], years: u32) -> Result<P
     if pair.certificate.exists() && pair.key.exists() {
         return Ok(pair);
     }
-    let not_made = |problem: String| Error::NotMade {
+    let failed = |problem: String| Error::GenerationFailed {
         path: folder.to_owned(),
         problem,
     };
     let (certificate, key) = generate_certificate(hosts, years.min(MAX_YEARS))
-        .map_err(|error| not_made(error.to_string()))?;
+        .map_err(|error| failed(error.to_string()))?;
     let write = || -> std::io::Result<()> {
         DirBuilder::new()
             .recursive(true)
@@ -50,23 +50,23 @@ pub fn self_signed_pair(folder: &Path, hosts: &[String], years: u32) -> Result<P
         write_file(&pair.key, &key, 0o600)?;
         write_file(&pair.certificate, &certificate, 0o644)
     };
-    write().map_err(|error| not_made(error.to_string()))?;
+    write().map_err(|error| failed(error.to_string()))?;
     info!(path = %pair.certificate.display(), "created cert file");
     info!(path = %pair.key.display(), "created key file");
     Ok(pair)
 }
 
 fn write_file(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
-    let beside = path.with_extension("pem.tmp");
+    let temporary = path.with_extension("pem.tmp");
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(mode)
-        .open(&beside)?;
+        .open(&temporary)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(&beside, path)
+    fs::rename(&temporary, path)
 }
 
 fn generate_certificate(hosts: &[String], years: u32) -> Result<(String, String), rcgen::Error> {

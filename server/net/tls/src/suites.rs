@@ -43,8 +43,9 @@ pub(crate) fn provider(options: &Options) -> Result<Arc<CryptoProvider>, Error> 
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     if !options.cipher_suites.is_empty() {
         provider.cipher_suites = choose_suites(&options.cipher_suites, &provider.cipher_suites)?;
-        let left = |suite: &SupportedCipherSuite| versions(options).contains(&suite.version());
-        if !provider.cipher_suites.iter().any(left) {
+        let is_enabled =
+            |suite: &SupportedCipherSuite| versions(options).contains(&suite.version());
+        if !provider.cipher_suites.iter().any(is_enabled) {
             return Err(Error::NoSuite(options.cipher_suites.clone()));
         }
     }
@@ -53,26 +54,27 @@ pub(crate) fn provider(options: &Options) -> Result<Arc<CryptoProvider>, Error> 
 
 /// The configured versions.
 pub(crate) fn versions(options: &Options) -> Vec<&'static SupportedProtocolVersion> {
-    let spoken = [
+    let supported = [
         (Version::Tls13, &rustls::version::TLS13),
         (Version::Tls12, &rustls::version::TLS12),
     ];
     let max = options.max_version.unwrap_or(Version::Tls13);
-    let wanted = spoken
+    supported
         .into_iter()
-        .filter(|(version, _)| (options.min_version..=max).contains(version));
-    wanted.map(|(_, version)| version).collect()
+        .filter(|(version, _)| (options.min_version..=max).contains(version))
+        .map(|(_, version)| version)
+        .collect()
 }
 
 /// The suites of TLS 1.3, and those of TLS 1.2 that are named.
 fn choose_suites(
     names: &[String],
-    spoken: &[SupportedCipherSuite],
+    supported: &[SupportedCipherSuite],
 ) -> Result<Vec<SupportedCipherSuite>, Error> {
     let tls13 = |suite: &&SupportedCipherSuite| suite.tls13().is_some();
-    let mut chosen: Vec<SupportedCipherSuite> = spoken.iter().filter(tls13).copied().collect();
+    let mut chosen: Vec<SupportedCipherSuite> = supported.iter().filter(tls13).copied().collect();
     for name in names {
-        match spoken.iter().find(|suite| is_named(suite.suite(), name)) {
+        match supported.iter().find(|suite| is_named(suite.suite(), name)) {
             Some(suite) if chosen.contains(suite) => {}
             Some(suite) => chosen.push(*suite),
             None if UNSUPPORTED.contains(&name.as_str()) => {
@@ -88,8 +90,8 @@ fn choose_suites(
 fn is_named(suite: CipherSuite, name: &str) -> bool {
     // The library's names say TLS13 where IANA's say TLS.
     let iana = suite.as_str().unwrap_or_default().replace("TLS13_", "TLS_");
-    let short = name.ends_with("_CHACHA20_POLY1305");
-    iana == name || (short && iana == format!("{name}_SHA256"))
+    let is_short_name = name.ends_with("_CHACHA20_POLY1305");
+    iana == name || (is_short_name && iana == format!("{name}_SHA256"))
 }
 
 #[cfg(test)]
@@ -105,8 +107,8 @@ mod tests {
     }
 
     #[test]
-    fn suites_have_gos_names() {
-        let spoken = [
+    fn suites_are_selected_by_go_names() {
+        let supported = [
             "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
             "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
             "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
@@ -116,7 +118,7 @@ mod tests {
             "TLS_RSA_WITH_AES_256_GCM_SHA384",
             "TLS_AES_128_GCM_SHA256",
         ];
-        let provider = provider(&options(&spoken, Version::Tls13)).unwrap();
+        let provider = provider(&options(&supported, Version::Tls13)).unwrap();
         // Three of TLS 1.3, and the six supported ones of TLS 1.2.
         assert_eq!(provider.cipher_suites.len(), 9);
         let one = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"];
@@ -127,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn suites_that_leave_nothing_are_refused() {
+    fn unknown_or_unsupported_suites_are_refused() {
         let unknown = provider(&options(&["NOPE"], Version::Tls13)).unwrap_err();
         assert_eq!(unknown.to_string(), "unexpected TLS cipher suite \"NOPE\"");
         let none = options(&["TLS_RSA_WITH_AES_128_GCM_SHA256"], Version::Tls12);

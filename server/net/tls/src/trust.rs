@@ -58,8 +58,9 @@ impl ExpectedName {
 }
 
 fn check_host(certificate: &X509, host: &ServerName<'_>) -> Result<(), Invalid> {
-    let (names, host) = (&certificate.extensions.alt_names, host.to_str());
-    if names.is_for(&host) {
+    let names = &certificate.extensions.alt_names;
+    let host = host.to_str();
+    if names.is_valid_for(&host) {
         Ok(())
     } else {
         let common_name = certificate.common_name();
@@ -74,12 +75,12 @@ impl Allowed {
         match self {
             Self::All => true,
             Self::CommonNames(names) => {
-                let own = certificate.common_name().unwrap_or_default();
-                names.contains(&own)
+                let common_name = certificate.common_name().unwrap_or_default();
+                names.contains(&common_name)
             }
             Self::Hostnames(hosts) => {
                 let names = &certificate.extensions.alt_names;
-                hosts.iter().any(|host| names.is_for(host))
+                hosts.iter().any(|host| names.is_valid_for(host))
             }
         }
     }
@@ -123,16 +124,20 @@ impl Rejection {
 /// A peer's certificate with its intermediates.
 struct PeerChain {
     leaf: X509,
-    others: Pool,
+    intermediates: Pool,
 }
 
 impl PeerChain {
-    fn read(leaf: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Result<Self, Rejection> {
+    fn read(
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> Result<Self, Rejection> {
         let leaf = X509::read(leaf)?;
-        let others: Result<Vec<X509>, Malformed> = others.iter().map(X509::read).collect();
+        let intermediates: Result<Vec<X509>, Malformed> =
+            intermediates.iter().map(X509::read).collect();
         Ok(Self {
             leaf,
-            others: Pool::new(others?),
+            intermediates: Pool::new(intermediates?),
         })
     }
 
@@ -145,7 +150,7 @@ impl PeerChain {
     ) -> Verification<'a> {
         Verification {
             roots: &anchors.pool,
-            intermediates: &self.others,
+            intermediates: &self.intermediates,
             usage,
             now: Duration::from_secs(now.as_secs()),
             algorithms: algorithms.all,
@@ -165,16 +170,43 @@ fn revoked_error(certificate: &X509) -> Rejection {
     Rejection::Revoked(hex::encode(certificate.serial()))
 }
 
+/// The methods that the TLS library's traits for both ends have in common. They use the field `algorithms`.
+macro_rules! handshake_signature_methods {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            cert: &CertificateDer<'_>,
+            dss: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            check_tls12_signature(&self.algorithms, message, cert, dss)
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            cert: &CertificateDer<'_>,
+            dss: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            check_tls13_signature(&self.algorithms, message, cert, dss)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            self.algorithms.supported_schemes()
+        }
+    };
+}
+
 /// Verifies client certificates.
 #[derive(Debug)]
-pub(crate) struct Clients {
+pub(crate) struct ClientVerifier {
     pub anchors: Arc<Anchors>,
     pub revoked: Option<Arc<Revoked>>,
     pub allowed: Allowed,
     pub algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Clients {
+impl ClientVerifier {
     /// Verifies a client's certificate with its intermediates.
     ///
     /// # Errors
@@ -182,27 +214,28 @@ impl Clients {
     pub fn verify(
         &self,
         leaf: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Rejection> {
-        let sent = PeerChain::read(leaf, others)?;
-        let by = sent.verification(&self.anchors, Usage::Client, now, &self.algorithms);
-        by.check_leaf(&sent.leaf)?;
-        by.chain(&sent.leaf)?;
-        check_allowed(&self.allowed, &sent.leaf)?;
+        let peer = PeerChain::read(leaf, intermediates)?;
+        let verification = peer.verification(&self.anchors, Usage::Client, now, &self.algorithms);
+        verification.check_leaf(&peer.leaf)?;
+        verification.chain(&peer.leaf)?;
+        check_allowed(&self.allowed, &peer.leaf)?;
         // As in etcd, check every certificate that was sent, regardless of its issuer.
-        let mut all = std::iter::once(&sent.leaf).chain(sent.others.all());
-        match &self.revoked {
-            Some(list) => match all.find(|one| list.has_serial(one)) {
-                Some(found) => Err(revoked_error(found)),
-                None => Ok(()),
-            },
+        let mut presented = std::iter::once(&peer.leaf).chain(peer.intermediates.all());
+        match self
+            .revoked
+            .as_ref()
+            .and_then(|list| presented.find(|certificate| list.has_serial(certificate)))
+        {
+            Some(revoked) => Err(revoked_error(revoked)),
             None => Ok(()),
         }
     }
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &self.anchors.hints
     }
@@ -213,46 +246,26 @@ impl ClientCertVerifier for Clients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.verify(end_entity, intermediates, now);
-        verified.map_err(|refused| refused.into_alert(end_entity))?;
+        self.verify(end_entity, intermediates, now)
+            .map_err(|rejection| rejection.into_alert(end_entity))?;
         Ok(ClientCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        check_tls12_signature(&self.algorithms, message, cert, dss)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        check_tls13_signature(&self.algorithms, message, cert, dss)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
+    handshake_signature_methods!();
 }
 
 /// Verifies server certificates. Without anchors all are trusted: servers use self-signed certificates, and TLS only
 /// encrypts.
 #[derive(Debug)]
-pub(crate) struct Servers {
+pub(crate) struct ServerVerifier {
     pub anchors: Option<Arc<Anchors>>,
-    pub called: ExpectedName,
+    pub expected_name: ExpectedName,
     pub revoked: Option<Arc<Revoked>>,
     pub allowed: Allowed,
     pub algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Servers {
+impl ServerVerifier {
     /// Verifies the certificate of the server `host`, with its intermediates.
     ///
     /// # Errors
@@ -260,27 +273,27 @@ impl Servers {
     pub fn verify(
         &self,
         leaf: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         host: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), Rejection> {
         let Some(anchors) = &self.anchors else {
             return Ok(());
         };
-        let sent = PeerChain::read(leaf, others)?;
-        let by = sent.verification(anchors, Usage::Server, now, &self.algorithms);
-        by.check_leaf(&sent.leaf)?;
-        self.called.check(&sent.leaf, host)?;
-        let chain = by.chain(&sent.leaf)?;
-        check_allowed(&self.allowed, &sent.leaf)?;
+        let peer = PeerChain::read(leaf, intermediates)?;
+        let verification = peer.verification(anchors, Usage::Server, now, &self.algorithms);
+        verification.check_leaf(&peer.leaf)?;
+        self.expected_name.check(&peer.leaf, host)?;
+        let chain = verification.chain(&peer.leaf)?;
+        check_allowed(&self.allowed, &peer.leaf)?;
         match self.revoked.as_ref().and_then(|list| list.find(&chain)) {
-            Some(found) => Err(revoked_error(found)),
+            Some(matching) => Err(revoked_error(matching)),
             None => Ok(()),
         }
     }
 }
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -289,41 +302,22 @@ impl ServerCertVerifier for Servers {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verified = self.verify(end_entity, intermediates, server_name, now);
-        verified.map_err(|refused| refused.into_alert(end_entity))?;
+        self.verify(end_entity, intermediates, server_name, now)
+            .map_err(|rejection| rejection.into_alert(end_entity))?;
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        check_tls12_signature(&self.algorithms, message, cert, dss)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        check_tls13_signature(&self.algorithms, message, cert, dss)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
+    handshake_signature_methods!();
 }
 
-fn key_of(certificate: &CertificateDer<'_>) -> Result<PublicKey, Error> {
-    let key = X509::read(certificate).map_err(Rejection::from);
-    let key = key.and_then(|read| match read.key.short_rsa() {
-        Some(bits) => Err(Rejection::ShortKey(bits)),
-        None => Ok(read.key),
-    });
-    key.map_err(|refused| refused.into_alert(certificate))
+fn parse_public_key(certificate: &CertificateDer<'_>) -> Result<PublicKey, Error> {
+    X509::read(certificate)
+        .map_err(Rejection::from)
+        .and_then(|parsed| match parsed.key.short_rsa_bits() {
+            Some(bits) => Err(Rejection::ShortKey(bits)),
+            None => Ok(parsed.key),
+        })
+        .map_err(|rejection| rejection.into_alert(certificate))
 }
 
 /// Checks that the peer has its certificate's private key. The library's own check parses the certificate by stricter
@@ -334,7 +328,7 @@ fn check_tls13_signature(
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let key = SubjectPublicKeyInfoDer::from(key_of(certificate)?.info);
+    let key = SubjectPublicKeyInfoDer::from(parse_public_key(certificate)?.info);
     verify_tls13_signature_with_raw_key(message, &key, signed, algorithms)
 }
 
@@ -345,19 +339,22 @@ fn check_tls12_signature(
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let key = key_of(certificate)?;
-    let of_scheme = algorithms.mapping.iter();
-    let mut of_scheme = of_scheme.filter(|(scheme, _)| *scheme == signed.scheme);
-    let Some((_, candidates)) = of_scheme.next() else {
+    let key = parse_public_key(certificate)?;
+    let mut for_scheme = algorithms
+        .mapping
+        .iter()
+        .filter(|(scheme, _)| *scheme == signed.scheme);
+    let Some((_, candidates)) = for_scheme.next() else {
         return Err(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme.into());
     };
-    let mut candidates = candidates.iter();
-    let found = candidates.find(|one| one.public_key_alg_id().as_ref() == key.algorithm);
-    let is_good = found.is_some_and(|algorithm| {
-        let verified = algorithm.verify_signature(&key.bits, message, signed.signature());
-        verified.is_ok()
-    });
-    if is_good {
+    let is_valid = candidates
+        .iter()
+        .find(|algorithm| algorithm.public_key_alg_id().as_ref() == key.algorithm)
+        .is_some_and(|algorithm| {
+            let verified = algorithm.verify_signature(&key.bits, message, signed.signature());
+            verified.is_ok()
+        });
+    if is_valid {
         Ok(HandshakeSignatureValid::assertion())
     } else {
         Err(Error::InvalidCertificate(CertificateError::BadSignature))

@@ -45,9 +45,9 @@ const RSA_ENCRYPTION: [u8; 11] = [
 pub(crate) const MIN_RSA_BITS: usize = 2048;
 
 /// The index of the key usage bit that allows signing certificates.
-const SIGNS_CERTIFICATES: usize = 5;
+const KEY_CERT_SIGN_BIT: usize = 5;
 /// Number of defined key usage bits.
-const KEY_USAGES: usize = 9;
+const KEY_USAGE_BITS: usize = 9;
 
 /// Why a certificate or a revocation list cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -97,7 +97,7 @@ pub(crate) struct PublicKey {
 
 impl PublicKey {
     /// The size in bits of an RSA key, if it is too short for the TLS library. Go accepts 1024 and more.
-    pub fn short_rsa(&self) -> Option<usize> {
+    pub fn short_rsa_bits(&self) -> Option<usize> {
         if !self.algorithm.starts_with(&RSA_ENCRYPTION) {
             return None;
         }
@@ -113,18 +113,18 @@ impl PublicKey {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Extensions {
     /// Whether there is an unknown critical extension. Such a certificate must not be trusted.
-    pub has_unknown: bool,
+    pub has_unknown_critical: bool,
     /// Whether it is a CA, and the maximum number of CAs between it and a leaf.
     pub constraints: Option<(bool, Option<usize>)>,
     /// Whether the key usage allows signing certificates; `None` if it is unrestricted.
-    signs: Option<bool>,
+    may_sign_certificates: Option<bool>,
     usages: Usages,
     pub alt_names: AltNames,
     pub name_constraints: Option<NameConstraints>,
     pub subject_key: Vec<u8>,
     pub authority_key: Vec<u8>,
     /// Whether it requires a policy in the certificates below it.
-    pub has_policy_demands: bool,
+    pub requires_policy: bool,
 }
 
 /// Extended key usages.
@@ -142,20 +142,23 @@ impl X509 {
     /// The certificate is malformed by Go's rules.
     pub fn read(certificate: &CertificateDer<'_>) -> Result<Self, Malformed> {
         let (mut outer, signed) = split_signed(certificate, "malformed certificate")?;
-        let what = "malformed tbs certificate";
-        let mut tbs = reader(signed, what)?;
-        let mut tbs = read_sequence(&mut tbs, what)?;
-        let version = version(&mut tbs)?;
+        let error_text = "malformed tbs certificate";
+        let mut tbs = reader(signed, error_text)?;
+        let mut tbs = read_sequence(&mut tbs, error_text)?;
+
+        // The fields of the signed part, TBSCertificate, in their order.
+        let version = read_version(&mut tbs)?;
         let serial = read_integer(&mut tbs, "malformed serial number")?;
         if is_negative(serial) {
             return Err(Malformed("negative serial number"));
         }
         let algorithm = read_algorithm(&mut tbs, &mut outer)?;
-        let (issuer, issuer_name) = name(&mut tbs, "malformed issuer")?;
+        let (issuer, issuer_name) = read_name(&mut tbs, "malformed issuer")?;
         let mut validity = read_sequence(&mut tbs, "malformed validity")?;
-        let (not_before, not_after) = (read_time(&mut validity)?, read_time(&mut validity)?);
-        let (subject, common_name) = name(&mut tbs, "malformed subject")?;
-        let key = public_key(&mut tbs)?;
+        let not_before = read_time(&mut validity)?;
+        let not_after = read_time(&mut validity)?;
+        let (subject, common_name) = read_name(&mut tbs, "malformed subject")?;
+        let key = read_public_key(&mut tbs)?;
         let extensions = match version {
             1 => Extensions::default(),
             _ => {
@@ -169,6 +172,7 @@ impl X509 {
                 }
             }
         };
+
         Ok(Self {
             raw: certificate.to_vec(),
             version,
@@ -214,21 +218,21 @@ impl X509 {
             Some((is_ca, _)) => is_ca,
             None => self.version < 3,
         };
-        is_ca && self.extensions.signs.unwrap_or(true)
+        is_ca && self.extensions.may_sign_certificates.unwrap_or(true)
     }
 
     /// Whether its extended key usage allows a purpose. A certificate without one allows all.
-    pub(crate) fn is_for(&self, usage: Usage) -> bool {
+    pub(crate) fn is_valid_for(&self, usage: Usage) -> bool {
         let Usages {
             is_limited,
             client,
             server,
         } = self.extensions.usages;
-        let is_named = match usage {
+        let is_listed = match usage {
             Usage::Client => client,
             Usage::Server => server,
         };
-        !is_limited || is_named
+        !is_limited || is_listed
     }
 
     /// The public key's own bytes, as its algorithm writes them.
@@ -249,19 +253,19 @@ impl X509 {
 
 impl Extensions {
     fn read(tbs: &mut SliceReader<'_>) -> Result<Self, Malformed> {
-        let what = "malformed extensions";
+        let error_text = "malformed extensions";
         let mut found = Self::default();
-        let Some(list) = read_optional(tbs, context_tag(3, true), what)? else {
+        let Some(list) = read_optional(tbs, context_tag(3, true), error_text)? else {
             return Ok(found);
         };
-        let mut list = reader(list, what)?;
-        let mut list = read_sequence(&mut list, what)?;
+        let mut list = reader(list, error_text)?;
+        let mut list = read_sequence(&mut list, error_text)?;
         let mut seen = HashSet::new();
         while !list.is_finished() {
             let mut extension = read_sequence(&mut list, "malformed extension")?;
             let id = read_identifier(&mut extension, "malformed extension OID field")?;
             let is_critical = read_boolean(&mut extension, "malformed extension critical field")?;
-            let content = value(
+            let content = read_value(
                 &mut extension,
                 Tag::OctetString,
                 "malformed extension value field",
@@ -269,18 +273,23 @@ impl Extensions {
             if !seen.insert(id) {
                 return Err(Malformed("certificate contains duplicate extension"));
             }
-            let is_known = found.take(id, is_critical, content)?;
-            found.has_unknown |= is_critical && !is_known;
+            let is_known = found.read_extension(id, is_critical, content)?;
+            found.has_unknown_critical |= is_critical && !is_known;
         }
         Ok(found)
     }
 
     /// Reads one extension; returns whether it is known.
-    fn take(&mut self, id: &[u8], is_critical: bool, content: &[u8]) -> Result<bool, Malformed> {
+    fn read_extension(
+        &mut self,
+        id: &[u8],
+        is_critical: bool,
+        content: &[u8],
+    ) -> Result<bool, Malformed> {
         // RFC 5280 forbids marking these as critical, and Go enforces that.
-        let never_critical = |what| {
+        let never_critical = |error_text| {
             if is_critical {
-                Err(Malformed(what))
+                Err(Malformed(error_text))
             } else {
                 Ok(())
             }
@@ -293,53 +302,24 @@ impl Extensions {
             }
             _ => return Ok(false),
         };
+
         let content = &mut reader(content, "malformed extension value field")?;
         match number {
             SUBJECT_KEY_ID => {
                 never_critical("subject key identifier incorrectly marked critical")?;
-                let what = "invalid subject key identifier";
-                self.subject_key = value(content, Tag::OctetString, what)?.to_vec();
+                let error_text = "invalid subject key identifier";
+                self.subject_key = read_value(content, Tag::OctetString, error_text)?.to_vec();
             }
             AUTHORITY_KEY_ID => {
                 never_critical("authority key identifier incorrectly marked critical")?;
-                let what = "invalid authority key identifier";
-                let mut parts = read_sequence(content, what)?;
-                let key = read_optional(&mut parts, context_tag(0, false), what)?;
+                let error_text = "invalid authority key identifier";
+                let mut parts = read_sequence(content, error_text)?;
+                let key = read_optional(&mut parts, context_tag(0, false), error_text)?;
                 self.authority_key = key.unwrap_or_default().to_vec();
             }
-            KEY_USAGE => {
-                let flags = value(content, Tag::BitString, "invalid key usage")?;
-                let flags = flags.get(1..).ok_or(Malformed("invalid key usage"))?;
-                let is_set = |at: usize| {
-                    let byte = flags.get(at / 8).copied().unwrap_or_default();
-                    byte & (0x80 >> (at % 8)) != 0
-                };
-                // With no bit set, the extension counts as missing.
-                let is_limited = (0..KEY_USAGES).any(is_set);
-                self.signs = is_limited.then(|| is_set(SIGNS_CERTIFICATES));
-            }
-            BASIC_CONSTRAINTS => {
-                let what = "invalid basic constraints";
-                let mut parts = read_sequence(content, what)?;
-                let is_ca = read_boolean(&mut parts, what)?;
-                let length = if is_next(&parts, Tag::Integer) {
-                    Some(length(read_integer(&mut parts, what)?).ok_or(Malformed(what))?)
-                } else {
-                    None
-                };
-                self.constraints = Some((is_ca, length));
-            }
-            EXTENDED_KEY_USAGE => {
-                let what = "invalid extended key usages";
-                let mut all = read_sequence(content, what)?;
-                while !all.is_finished() {
-                    let usage = read_identifier(&mut all, what)?;
-                    let is_any = usage == ANY_USAGE;
-                    self.usages.is_limited = true;
-                    self.usages.client |= is_any || usage == CLIENT_AUTH;
-                    self.usages.server |= is_any || usage == SERVER_AUTH;
-                }
-            }
+            KEY_USAGE => self.may_sign_certificates = read_key_usage(content)?,
+            BASIC_CONSTRAINTS => self.constraints = Some(read_basic_constraints(content)?),
+            EXTENDED_KEY_USAGE => self.usages.read(content)?,
             ALT_NAMES => {
                 self.alt_names = AltNames::read(content)?;
                 return Ok(!self.alt_names.is_empty());
@@ -350,48 +330,100 @@ impl Extensions {
                 return Ok(is_known);
             }
             POLICY_CONSTRAINTS => {
-                let what = "invalid policy constraints extension";
-                let mut parts = read_sequence(content, what)?;
-                let demanded = read_optional(&mut parts, context_tag(0, false), what)?;
-                self.has_policy_demands |= demanded.is_some();
+                let error_text = "invalid policy constraints extension";
+                let mut parts = read_sequence(content, error_text)?;
+                let required = read_optional(&mut parts, context_tag(0, false), error_text)?;
+                self.requires_policy |= required.is_some();
             }
-            POLICY_MAPPINGS => {
-                let what = "invalid policy mappings extension";
-                let mut all = read_sequence(content, what)?;
-                while !all.is_finished() {
-                    let mut pair = read_sequence(&mut all, what)?;
-                    for _ in 0..2 {
-                        // Mapping to or from anyPolicy is not allowed.
-                        let policy = value(&mut pair, Tag::ObjectIdentifier, what)?;
-                        self.has_policy_demands |= policy == ANY_POLICY;
-                    }
-                }
-            }
+            POLICY_MAPPINGS => self.requires_policy |= maps_any_policy(content)?,
             // These have no effect unless a policy is required.
-            POLICIES => {
-                let what = "invalid certificate policies";
-                let (mut all, mut seen) = (read_sequence(content, what)?, HashSet::new());
-                while !all.is_finished() {
-                    let mut policy = read_sequence(&mut all, what)?;
-                    if !seen.insert(value(&mut policy, Tag::ObjectIdentifier, what)?) {
-                        return Err(Malformed(what));
-                    }
-                }
-            }
+            POLICIES => check_policies(content)?,
             INHIBIT_ANY_POLICY => {
                 read_integer(content, "invalid inhibit any policy extension")?;
             }
             DISTRIBUTION_POINTS => {
-                let what = "invalid CRL distribution points";
-                let mut all = read_sequence(content, what)?;
-                while !all.is_finished() {
-                    read_sequence(&mut all, what)?;
+                let error_text = "invalid CRL distribution points";
+                let mut points = read_sequence(content, error_text)?;
+                while !points.is_finished() {
+                    read_sequence(&mut points, error_text)?;
                 }
             }
             _ => return Ok(false),
         }
         Ok(true)
     }
+}
+
+impl Usages {
+    fn read(&mut self, extension: &mut SliceReader<'_>) -> Result<(), Malformed> {
+        let error_text = "invalid extended key usages";
+        let mut usages = read_sequence(extension, error_text)?;
+        while !usages.is_finished() {
+            let usage = read_identifier(&mut usages, error_text)?;
+            let is_any = usage == ANY_USAGE;
+            self.is_limited = true;
+            self.client |= is_any || usage == CLIENT_AUTH;
+            self.server |= is_any || usage == SERVER_AUTH;
+        }
+        Ok(())
+    }
+}
+
+/// Whether the key may sign certificates. `None` if no bit is set: the extension then counts as missing.
+fn read_key_usage(extension: &mut SliceReader<'_>) -> Result<Option<bool>, Malformed> {
+    let flags = read_value(extension, Tag::BitString, "invalid key usage")?
+        .get(1..)
+        .ok_or(Malformed("invalid key usage"))?;
+    let is_set = |bit: usize| {
+        let byte = flags.get(bit / 8).copied().unwrap_or_default();
+        byte & (0x80 >> (bit % 8)) != 0
+    };
+    let is_limited = (0..KEY_USAGE_BITS).any(is_set);
+    Ok(is_limited.then(|| is_set(KEY_CERT_SIGN_BIT)))
+}
+
+/// Whether the certificate is a CA, and its maximum path length.
+fn read_basic_constraints(
+    extension: &mut SliceReader<'_>,
+) -> Result<(bool, Option<usize>), Malformed> {
+    let error_text = "invalid basic constraints";
+    let mut parts = read_sequence(extension, error_text)?;
+    let is_ca = read_boolean(&mut parts, error_text)?;
+    let max_path_length = if is_next(&parts, Tag::Integer) {
+        Some(to_count(read_integer(&mut parts, error_text)?).ok_or(Malformed(error_text))?)
+    } else {
+        None
+    };
+    Ok((is_ca, max_path_length))
+}
+
+/// Whether a policy is mapped to or from anyPolicy, which is not allowed.
+fn maps_any_policy(extension: &mut SliceReader<'_>) -> Result<bool, Malformed> {
+    let error_text = "invalid policy mappings extension";
+    let mut mappings = read_sequence(extension, error_text)?;
+    let mut has_any_policy = false;
+    while !mappings.is_finished() {
+        let mut pair = read_sequence(&mut mappings, error_text)?;
+        for _ in 0..2 {
+            has_any_policy |=
+                read_value(&mut pair, Tag::ObjectIdentifier, error_text)? == ANY_POLICY;
+        }
+    }
+    Ok(has_any_policy)
+}
+
+/// Checks that no policy is listed twice.
+fn check_policies(extension: &mut SliceReader<'_>) -> Result<(), Malformed> {
+    let error_text = "invalid certificate policies";
+    let mut policies = read_sequence(extension, error_text)?;
+    let mut seen = HashSet::new();
+    while !policies.is_finished() {
+        let mut policy = read_sequence(&mut policies, error_text)?;
+        if !seen.insert(read_value(&mut policy, Tag::ObjectIdentifier, error_text)?) {
+            return Err(Malformed(error_text));
+        }
+    }
+    Ok(())
 }
 
 /// A parsed revocation list (CRL).
@@ -407,24 +439,24 @@ impl RevocationList {
     /// Parses a list in DER. As in etcd, its signature and dates are not checked: only the file's permissions protect
     /// it.
     pub fn read(list: &[u8]) -> Result<Self, Malformed> {
-        let what = "malformed crl";
-        let (mut outer, signed) = split_signed(list, what)?;
-        let mut tbs = reader(signed, what)?;
-        let mut tbs = read_sequence(&mut tbs, what)?;
-        if !is_next(&tbs, Tag::Integer) || read_integer(&mut tbs, what)? != [1] {
+        let error_text = "malformed crl";
+        let (mut outer, signed) = split_signed(list, error_text)?;
+        let mut tbs = reader(signed, error_text)?;
+        let mut tbs = read_sequence(&mut tbs, error_text)?;
+        if !is_next(&tbs, Tag::Integer) || read_integer(&mut tbs, error_text)? != [1] {
             return Err(Malformed("unsupported crl version"));
         }
         read_algorithm(&mut tbs, &mut outer)?;
-        let (issuer, _) = name(&mut tbs, "malformed issuer")?;
+        let (issuer, _) = read_name(&mut tbs, "malformed issuer")?;
         read_time(&mut tbs)?;
         if is_next(&tbs, Tag::UtcTime) || is_next(&tbs, Tag::GeneralizedTime) {
             read_time(&mut tbs)?;
         }
         let mut serials = HashSet::new();
         if is_next(&tbs, Tag::Sequence) {
-            let mut rows = read_sequence(&mut tbs, what)?;
+            let mut rows = read_sequence(&mut tbs, error_text)?;
             while !rows.is_finished() {
-                let mut row = read_sequence(&mut rows, what)?;
+                let mut row = read_sequence(&mut rows, error_text)?;
                 let serial = read_integer(&mut row, "malformed serial number")?;
                 serials.insert(strip_leading_zeros(serial).to_vec());
             }
@@ -438,15 +470,15 @@ impl RevocationList {
 
 /// Splits a signed structure. Returns a reader for what follows the signed part, and that part with its header.
 fn split_signed<'a>(
-    all: &'a [u8],
-    what: &'static str,
+    der: &'a [u8],
+    error_text: &'static str,
 ) -> Result<(SliceReader<'a>, &'a [u8]), Malformed> {
-    let mut input = reader(all, what)?;
-    let mut outer = read_sequence(&mut input, what)?;
+    let mut input = reader(der, error_text)?;
+    let mut outer = read_sequence(&mut input, error_text)?;
     if !input.is_finished() {
         return Err(Malformed("trailing data"));
     }
-    let signed = outer.tlv_bytes().map_err(|_| Malformed(what))?;
+    let signed = outer.tlv_bytes().map_err(|_| Malformed(error_text))?;
     Ok((outer, signed))
 }
 
@@ -455,12 +487,12 @@ fn read_algorithm<'a>(
     inside: &mut SliceReader<'a>,
     outside: &mut SliceReader<'a>,
 ) -> Result<&'a [u8], Malformed> {
-    let inside = value(
+    let inside = read_value(
         inside,
         Tag::Sequence,
         "malformed signature algorithm identifier",
     )?;
-    let outside = value(outside, Tag::Sequence, "malformed algorithm identifier")?;
+    let outside = read_value(outside, Tag::Sequence, "malformed algorithm identifier")?;
     if inside == outside {
         Ok(inside)
     } else {
@@ -470,23 +502,23 @@ fn read_algorithm<'a>(
     }
 }
 
-fn version(tbs: &mut SliceReader<'_>) -> Result<u8, Malformed> {
-    let what = "malformed version";
-    let Some(version) = read_optional(tbs, context_tag(0, true), what)? else {
+fn read_version(tbs: &mut SliceReader<'_>) -> Result<u8, Malformed> {
+    let error_text = "malformed version";
+    let Some(version) = read_optional(tbs, context_tag(0, true), error_text)? else {
         return Ok(1);
     };
-    match read_integer(&mut reader(version, what)?, what)? {
+    match read_integer(&mut reader(version, error_text)?, error_text)? {
         [version @ 0..=2] => Ok(version + 1),
         _ => Err(Malformed("invalid version")),
     }
 }
 
-fn public_key(tbs: &mut SliceReader<'_>) -> Result<PublicKey, Malformed> {
-    let what = "malformed spki";
-    let info = tbs.tlv_bytes().map_err(|_| Malformed(what))?;
-    let mut parts = reader(info, what)?;
-    let mut parts = read_sequence(&mut parts, what)?;
-    let algorithm = value(
+fn read_public_key(tbs: &mut SliceReader<'_>) -> Result<PublicKey, Malformed> {
+    let error_text = "malformed spki";
+    let info = tbs.tlv_bytes().map_err(|_| Malformed(error_text))?;
+    let mut parts = reader(info, error_text)?;
+    let mut parts = read_sequence(&mut parts, error_text)?;
+    let algorithm = read_value(
         &mut parts,
         Tag::Sequence,
         "malformed public key algorithm identifier",
@@ -499,37 +531,39 @@ fn public_key(tbs: &mut SliceReader<'_>) -> Result<PublicKey, Malformed> {
 }
 
 /// A distinguished name in DER, and the last common name in it.
-fn name<'a>(
+fn read_name<'a>(
     tbs: &mut SliceReader<'a>,
-    what: &'static str,
+    error_text: &'static str,
 ) -> Result<(&'a [u8], Option<String>), Malformed> {
-    let all = tbs.tlv_bytes().map_err(|_| Malformed(what))?;
+    let der = tbs.tlv_bytes().map_err(|_| Malformed(error_text))?;
     let invalid = "invalid RDNSequence";
     let mut common_name = None;
-    let mut parts = reader(all, invalid)?;
+    let mut parts = reader(der, invalid)?;
     let mut parts = read_sequence(&mut parts, invalid)?;
     while !parts.is_finished() {
-        let mut set = reader(value(&mut parts, Tag::Set, invalid)?, invalid)?;
+        let mut set = reader(read_value(&mut parts, Tag::Set, invalid)?, invalid)?;
         while !set.is_finished() {
             let mut attribute = read_sequence(&mut set, "invalid RDNSequence: invalid attribute")?;
-            let what = "invalid RDNSequence: invalid attribute type";
-            let kind = read_identifier(&mut attribute, what)?;
-            let text = AnyRef::decode(&mut attribute).ok().and_then(text);
-            let text = text.ok_or(Malformed("invalid RDNSequence: invalid attribute value"))?;
+            let error_text = "invalid RDNSequence: invalid attribute type";
+            let kind = read_identifier(&mut attribute, error_text)?;
+            let text = AnyRef::decode(&mut attribute)
+                .ok()
+                .and_then(decode_string)
+                .ok_or(Malformed("invalid RDNSequence: invalid attribute value"))?;
             if kind == COMMON_NAME {
                 common_name = Some(text);
             }
         }
     }
-    Ok((all, common_name))
+    Ok((der, common_name))
 }
 
 /// A string of any of the types that names have.
-fn text(any: AnyRef<'_>) -> Option<String> {
+fn decode_string(any: AnyRef<'_>) -> Option<String> {
     let bytes = any.value();
     let ascii = |is_allowed: fn(&u8) -> bool| {
-        let is_good = bytes.iter().all(is_allowed);
-        is_good.then(|| bytes.iter().copied().map(char::from).collect())
+        let is_valid = bytes.iter().all(is_allowed);
+        is_valid.then(|| bytes.iter().copied().map(char::from).collect())
     };
     match any.tag() {
         Tag::Utf8String => String::from_utf8(bytes.to_vec()).ok(),
@@ -549,21 +583,23 @@ fn text(any: AnyRef<'_>) -> Option<String> {
             let units: Vec<u16> = pairs.iter().copied().map(u16::from_be_bytes).collect();
             let is_reserved =
                 |unit: &u16| matches!(unit, 0xd800..=0xdfff | 0xfdd0..=0xfdef | 0xfffe..);
-            let is_good = !units.iter().any(is_reserved);
-            is_good.then(|| String::from_utf16(&units).ok()).flatten()
+            let is_valid = !units.iter().any(is_reserved);
+            is_valid.then(|| String::from_utf16(&units).ok()).flatten()
         }
         _ => None,
     }
 }
 
 /// Parses a UTCTime or GeneralizedTime as time since the Unix epoch. Earlier times count as 1970.
-fn read_time(from: &mut SliceReader<'_>) -> Result<Duration, Malformed> {
-    let any = AnyRef::decode(from).map_err(|_| Malformed("unsupported time format"))?;
+fn read_time(input: &mut SliceReader<'_>) -> Result<Duration, Malformed> {
+    let any = AnyRef::decode(input).map_err(|_| Malformed("unsupported time format"))?;
     let text = std::str::from_utf8(any.value()).unwrap_or_default();
     match any.tag() {
         Tag::UtcTime => {
-            let time = parse_time(text, 2, 10).or_else(|| parse_time(text, 2, 8));
-            time.ok_or(Malformed("malformed UTCTime"))
+            // With seconds, or without.
+            parse_time(text, 2, 10)
+                .or_else(|| parse_time(text, 2, 8))
+                .ok_or(Malformed("malformed UTCTime"))
         }
         Tag::GeneralizedTime => {
             parse_time(text, 4, 10).ok_or(Malformed("malformed GeneralizedTime"))
@@ -572,9 +608,9 @@ fn read_time(from: &mut SliceReader<'_>) -> Result<Duration, Malformed> {
     }
 }
 
-/// Parses `year` digits for the year, `rest` digits for the other fields, and a zone. Month to minute are required.
-fn parse_time(text: &str, year: usize, rest: usize) -> Option<Duration> {
-    let (digits, zone) = text.split_at_checked(year + rest)?;
+/// Parses a year of `year_digits`, the other fields in `other_digits`, and a zone. Month to minute are required.
+fn parse_time(text: &str, year_digits: usize, other_digits: usize) -> Option<Duration> {
+    let (digits, zone) = text.split_at_checked(year_digits + other_digits)?;
     let number = |digits: &str| {
         if digits.bytes().all(|byte| byte.is_ascii_digit()) {
             digits.parse::<u16>().ok()
@@ -582,36 +618,44 @@ fn parse_time(text: &str, year: usize, rest: usize) -> Option<Duration> {
             None
         }
     };
-    let (years, others) = digits.split_at_checked(year)?;
-    let full = match (year, number(years)?) {
+
+    let (years, others) = digits.split_at_checked(year_digits)?;
+    let full_year = match (year_digits, number(years)?) {
         // Two digits mean 1950 to 2049.
         (2, years @ ..50) => 2000 + years,
         (2, years) => 1900 + years,
         (_, years) => years,
     };
+
     let mut parts = [0; 5];
     for (part, digits) in parts.iter_mut().zip(others.as_bytes().chunks(2)) {
         *part = u8::try_from(number(std::str::from_utf8(digits).ok()?)?).ok()?;
     }
     let [month, day, hour, minute, second] = parts;
     // The type cannot represent times before 1970. They only ever mean "long ago".
-    let is_early = full < 1970;
-    let known = if is_early { 1970 } else { full };
-    let time = DateTime::new(known, month, day, hour, minute, second).ok()?;
-    let time = time.unix_duration();
+    let is_before_epoch = full_year < 1970;
+    let representable_year = if is_before_epoch { 1970 } else { full_year };
+    let time = DateTime::new(representable_year, month, day, hour, minute, second)
+        .ok()?
+        .unix_duration();
+
     let time = match zone.as_bytes() {
         b"Z" => time,
-        [sign @ (b'+' | b'-'), ahead @ ..] if ahead.len() == 4 && ahead != b"0000" => {
-            let ahead = u64::from(number(std::str::from_utf8(ahead).ok()?)?);
-            let ahead = Duration::from_secs((ahead / 100 * 60 + ahead % 100) * 60);
+        [sign @ (b'+' | b'-'), offset @ ..] if offset.len() == 4 && offset != b"0000" => {
+            let offset = u64::from(number(std::str::from_utf8(offset).ok()?)?);
+            let offset = Duration::from_secs((offset / 100 * 60 + offset % 100) * 60);
             match sign {
-                b'+' => time.saturating_sub(ahead),
-                _ => time + ahead,
+                b'+' => time.saturating_sub(offset),
+                _ => time + offset,
             }
         }
         _ => return None,
     };
-    Some(if is_early { Duration::ZERO } else { time })
+    Some(if is_before_epoch {
+        Duration::ZERO
+    } else {
+        time
+    })
 }
 
 /// A context-specific tag.
@@ -624,28 +668,28 @@ pub(crate) fn context_tag(number: u32, constructed: bool) -> Tag {
 
 pub(crate) fn reader<'a>(
     bytes: &'a [u8],
-    what: &'static str,
+    error_text: &'static str,
 ) -> Result<SliceReader<'a>, Malformed> {
-    SliceReader::new(bytes).map_err(|_| Malformed(what))
+    SliceReader::new(bytes).map_err(|_| Malformed(error_text))
 }
 
 /// The content of the next value, which must have this tag.
-pub(crate) fn value<'a>(
-    from: &mut SliceReader<'a>,
+pub(crate) fn read_value<'a>(
+    input: &mut SliceReader<'a>,
     tag: Tag,
-    what: &'static str,
+    error_text: &'static str,
 ) -> Result<&'a [u8], Malformed> {
-    match AnyRef::decode(from) {
+    match AnyRef::decode(input) {
         Ok(any) if any.tag() == tag => Ok(any.value()),
-        _ => Err(Malformed(what)),
+        _ => Err(Malformed(error_text)),
     }
 }
 
 pub(crate) fn read_sequence<'a>(
-    from: &mut SliceReader<'a>,
-    what: &'static str,
+    input: &mut SliceReader<'a>,
+    error_text: &'static str,
 ) -> Result<SliceReader<'a>, Malformed> {
-    reader(value(from, Tag::Sequence, what)?, what)
+    reader(read_value(input, Tag::Sequence, error_text)?, error_text)
 }
 
 fn is_next(reader: &SliceReader<'_>, tag: Tag) -> bool {
@@ -654,48 +698,51 @@ fn is_next(reader: &SliceReader<'_>, tag: Tag) -> bool {
 
 /// The content of the next value if it has this tag.
 pub(crate) fn read_optional<'a>(
-    from: &mut SliceReader<'a>,
+    input: &mut SliceReader<'a>,
     tag: Tag,
-    what: &'static str,
+    error_text: &'static str,
 ) -> Result<Option<&'a [u8]>, Malformed> {
-    if is_next(from, tag) {
-        value(from, tag, what).map(Some)
+    if is_next(input, tag) {
+        read_value(input, tag, error_text).map(Some)
     } else {
         Ok(None)
     }
 }
 
 /// An optional boolean; false if it is absent.
-fn read_boolean(from: &mut SliceReader<'_>, what: &'static str) -> Result<bool, Malformed> {
-    match read_optional(from, Tag::Boolean, what)? {
+fn read_boolean(input: &mut SliceReader<'_>, error_text: &'static str) -> Result<bool, Malformed> {
+    match read_optional(input, Tag::Boolean, error_text)? {
         None | Some([0]) => Ok(false),
         Some([0xff]) => Ok(true),
-        Some(_) => Err(Malformed(what)),
+        Some(_) => Err(Malformed(error_text)),
     }
 }
 
 /// An object identifier. Each arc must be minimally encoded and have at most 31 bits.
 fn read_identifier<'a>(
-    from: &mut SliceReader<'a>,
-    what: &'static str,
+    input: &mut SliceReader<'a>,
+    error_text: &'static str,
 ) -> Result<&'a [u8], Malformed> {
-    let id = value(from, Tag::ObjectIdentifier, what)?;
-    let is_good = |number: &[u8]| {
+    let id = read_value(input, Tag::ObjectIdentifier, error_text)?;
+    let is_valid = |number: &[u8]| {
         let add = |sum: u64, byte: &u8| (sum << 7) | u64::from(byte & 0x7f);
         let is_short = number.len() <= 5 && number[0] != 0x80;
         is_short && number.iter().fold(0, add) <= i32::MAX as u64
     };
     let mut numbers = id.split_inclusive(|byte| *byte < 0x80);
     match id.last() {
-        Some(..0x80) if numbers.all(is_good) => Ok(id),
-        _ => Err(Malformed(what)),
+        Some(..0x80) if numbers.all(is_valid) => Ok(id),
+        _ => Err(Malformed(error_text)),
     }
 }
 
 /// The bytes of an integer, which must be minimally encoded.
-fn read_integer<'a>(from: &mut SliceReader<'a>, what: &'static str) -> Result<&'a [u8], Malformed> {
-    match value(from, Tag::Integer, what)? {
-        [] | [0, ..0x80, ..] | [0xff, 0x80..=0xff, ..] => Err(Malformed(what)),
+fn read_integer<'a>(
+    input: &mut SliceReader<'a>,
+    error_text: &'static str,
+) -> Result<&'a [u8], Malformed> {
+    match read_value(input, Tag::Integer, error_text)? {
+        [] | [0, ..0x80, ..] | [0xff, 0x80..=0xff, ..] => Err(Malformed(error_text)),
         number => Ok(number),
     }
 }
@@ -705,7 +752,7 @@ fn is_negative(number: &[u8]) -> bool {
 }
 
 /// Converts an integer to a count.
-fn length(number: &[u8]) -> Option<usize> {
+fn to_count(number: &[u8]) -> Option<usize> {
     if is_negative(number) || strip_leading_zeros(number).len() >= size_of::<usize>() {
         return None;
     }
@@ -714,10 +761,13 @@ fn length(number: &[u8]) -> Option<usize> {
 }
 
 /// The bytes of a bit string of whole bytes.
-fn read_bits<'a>(from: &mut SliceReader<'a>, what: &'static str) -> Result<&'a [u8], Malformed> {
-    match value(from, Tag::BitString, what)? {
+fn read_bits<'a>(
+    input: &mut SliceReader<'a>,
+    error_text: &'static str,
+) -> Result<&'a [u8], Malformed> {
+    match read_value(input, Tag::BitString, error_text)? {
         [0, bytes @ ..] => Ok(bytes),
-        _ => Err(Malformed(what)),
+        _ => Err(Malformed(error_text)),
     }
 }
 

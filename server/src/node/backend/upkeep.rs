@@ -75,7 +75,7 @@ async fn defragment(shared: Arc<Shared>) -> Result<(), Error> {
     Ok(())
 }
 
-impl api::Upkeep for NodeBackend {
+impl api::Administration for NodeBackend {
     async fn alarm(&self, caller: &Caller, r: AlarmRequest) -> Result<AlarmResponse, Error> {
         let request = InternalRaftRequest {
             alarm: Some(r),

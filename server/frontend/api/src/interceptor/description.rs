@@ -14,9 +14,9 @@ use proto::{
 use serde_json::{Value, json};
 use state::Revoked;
 
-use crate::concurrency::{first, key_of, prefix_of};
+use crate::concurrency::{first_in_queue, queue_key, queue_prefix};
 
-/// A request.
+/// What a request does.
 #[derive(Default)]
 pub(crate) struct Description {
     pub operations: Vec<Operation>,
@@ -32,7 +32,7 @@ pub(crate) struct Description {
     /// The lease that it has granted or revoked.
     pub lease: Option<i64>,
     /// The lease whose time to live it reads, and whether it reads the keys too.
-    pub inspected: Option<(i64, bool)>,
+    pub inspected_lease: Option<(i64, bool)>,
     /// The transaction, to find the operations that ran. The clone shares keys and values.
     txn: Option<TxnRequest>,
 }
@@ -48,12 +48,12 @@ pub(crate) trait Describe: Message {
     fn describe(&self) -> Description;
 }
 
-/// A response.
+/// What limits and the audit stream need to know of a response.
 pub(crate) trait Outcome {
     fn bytes(&self) -> usize;
     fn revision(&self) -> i64;
     /// Adds what only the response shows.
-    fn amend(&self, _: &mut Description) {}
+    fn add_to_description(&self, _: &mut Description) {}
 }
 
 impl Description {
@@ -67,17 +67,17 @@ impl Description {
         }
     }
 
-    fn short(mut self) -> Self {
+    fn taking_seat(mut self) -> Self {
         self.is_short = true;
         self
     }
 
-    fn on(mut self, operation: Operation) -> Self {
+    fn with_operation(mut self, operation: Operation) -> Self {
         self.operations.push(operation);
         self
     }
 
-    fn scan(&mut self, key: &Bytes, range_end: &Bytes, max_keys: u64) {
+    fn add_scan(&mut self, key: &Bytes, range_end: &Bytes, max_keys: u64) {
         if !range_end.is_empty() {
             self.scans.push(Scan {
                 key: key.clone(),
@@ -87,7 +87,7 @@ impl Description {
         }
     }
 
-    fn get(&mut self, r: &RangeRequest) {
+    fn add_range(&mut self, r: &RangeRequest) {
         let filters = [
             r.min_mod_revision,
             r.max_mod_revision,
@@ -97,50 +97,47 @@ impl Description {
         // With another order or a filter, the limit applies only after all keys are read.
         let stops_early = r.limit > 0 && r.sort_target() == SortTarget::Key && filters == [0; 4];
         if !r.count_only {
-            self.scan(
-                &r.key,
-                &r.range_end,
-                if stops_early {
-                    r.limit as u64
-                } else {
-                    u64::MAX
-                },
-            );
+            let max_keys = if stops_early {
+                r.limit as u64
+            } else {
+                u64::MAX
+            };
+            self.add_scan(&r.key, &r.range_end, max_keys);
         }
         self.operations
             .push(operation(OperationKind::Get, &r.key, &r.range_end));
     }
 
-    fn delete(&mut self, r: &DeleteRangeRequest) {
-        self.scan(&r.key, &r.range_end, u64::MAX);
+    fn add_delete(&mut self, r: &DeleteRangeRequest) {
+        self.add_scan(&r.key, &r.range_end, u64::MAX);
         self.operations.push(delete(&r.key, &r.range_end));
     }
 
-    fn with(mut self, name: &'static str, value: impl Into<Value>) -> Self {
+    fn with_detail(mut self, name: &'static str, value: impl Into<Value>) -> Self {
         self.details.push((name, value.into()));
         self
     }
 
     /// Adds the ID of a lease or a member as etcdctl prints it. Readers of JSON would round such a number.
     fn with_id(self, name: &'static str, id: impl std::fmt::LowerHex) -> Self {
-        self.with(name, format!("{id:x}"))
+        self.with_detail(name, format!("{id:x}"))
     }
 
     fn with_range(self, key: &[u8], range_end: &[u8]) -> Self {
         let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-        self.with("key", text(key))
-            .with("rangeEnd", text(range_end))
+        self.with_detail("key", text(key))
+            .with_detail("rangeEnd", text(range_end))
     }
 }
 
-fn change() -> Description {
+fn mutation() -> Description {
     Description::default()
 }
 
 fn read() -> Description {
     Description {
         is_read: true,
-        ..change()
+        ..mutation()
     }
 }
 
@@ -155,8 +152,8 @@ pub(super) fn operation(kind: OperationKind, key: &Bytes, range_end: &Bytes) -> 
 }
 
 fn range(r: &RangeRequest) -> Description {
-    let mut description = read().short();
-    description.get(r);
+    let mut description = read().taking_seat();
+    description.add_range(r);
     description
 }
 
@@ -177,32 +174,42 @@ fn put(r: &PutRequest) -> Operation {
 }
 
 /// The put with which a caller joins the queue of a lock or an election.
-fn join(name: &[u8], value: &Bytes, lease: i64) -> Operation {
-    write(&key_of(&prefix_of(name), lease), Some(value), lease)
+fn join_queue(name: &[u8], value: &Bytes, lease: i64) -> Operation {
+    write(&queue_key(&queue_prefix(name), lease), Some(value), lease)
 }
 
 /// Lists the operations of a transaction: those that ran, or without a response those of both branches.
-fn flatten(r: &TxnRequest, response: Option<&TxnResponse>, into: &mut Description) {
+fn add_txn_operations(
+    r: &TxnRequest,
+    response: Option<&TxnResponse>,
+    description: &mut Description,
+) {
     for compare in &r.compare {
-        let (key, range_end) = (&compare.key, &compare.range_end);
-        into.scan(key, range_end, u64::MAX);
-        into.operations
+        let key = &compare.key;
+        let range_end = &compare.range_end;
+        description.add_scan(key, range_end, u64::MAX);
+        description
+            .operations
             .push(operation(OperationKind::Compare, key, range_end));
     }
+
     for (ops, succeeded) in [(&r.success, true), (&r.failure, false)] {
         if response.is_some_and(|response| response.succeeded != succeeded) {
             continue;
         }
-        for (at, op) in ops.iter().enumerate() {
+        for (index, op) in ops.iter().enumerate() {
             match &op.request {
-                Some(Request::RequestRange(r)) => into.get(r),
-                Some(Request::RequestPut(r)) => into.operations.push(put(r)),
-                Some(Request::RequestDeleteRange(r)) => into.delete(r),
+                Some(Request::RequestRange(r)) => description.add_range(r),
+                Some(Request::RequestPut(r)) => description.operations.push(put(r)),
+                Some(Request::RequestDeleteRange(r)) => description.add_delete(r),
                 Some(Request::RequestTxn(r)) => {
-                    let nested = response.and_then(|of| of.responses.get(at)?.response.as_ref());
+                    let nested = response
+                        .and_then(|response| response.responses.get(index)?.response.as_ref());
                     match nested {
-                        Some(Response::ResponseTxn(nested)) => flatten(r, Some(nested), into),
-                        _ => flatten(r, None, into),
+                        Some(Response::ResponseTxn(nested)) => {
+                            add_txn_operations(r, Some(nested), description)
+                        }
+                        _ => add_txn_operations(r, None, description),
                     }
                 }
                 None => {}
@@ -212,13 +219,14 @@ fn flatten(r: &TxnRequest, response: Option<&TxnResponse>, into: &mut Descriptio
 }
 
 fn txn(r: &TxnRequest) -> Description {
-    let mut description = change().short();
-    flatten(r, None, &mut description);
+    let mut description = mutation().taking_seat();
+    add_txn_operations(r, None, &mut description);
     description.is_read = !description.operations.iter().any(Operation::is_write);
     description.txn = Some(r.clone());
     description
 }
 
+/// Implements [`Describe`] for each request type.
 macro_rules! describe {
     ($($request:ty => |$r:pat_param| $description:expr,)*) => {
         $(impl Describe for $request {
@@ -230,85 +238,87 @@ macro_rules! describe {
     };
 }
 
+// A `mutation` is always recorded in the audit stream. A `read` is recorded only on request, or when it is denied.
 describe! {
     RangeRequest => |r| range(r),
-    PutRequest => |r| change().short().on(put(r)),
+    PutRequest => |r| mutation().taking_seat().with_operation(put(r)),
     DeleteRangeRequest => |r| {
-        let mut description = change().short();
-        description.delete(r);
+        let mut description = mutation().taking_seat();
+        description.add_delete(r);
         description
     },
     TxnRequest => |r| txn(r),
-    CompactionRequest => |r| change().with("compactRevision", r.revision),
-    WatchCreateRequest => |r| read().on(operation(OperationKind::Watch, &r.key, &r.range_end)),
+    CompactionRequest => |r| mutation().with_detail("compactRevision", r.revision),
+    WatchCreateRequest => |r| read().with_operation(operation(OperationKind::Watch, &r.key, &r.range_end)),
 
-    LeaseGrantRequest => |r| Description { is_grant: true, ..change().short().with("ttl", r.ttl) },
-    LeaseRevokeRequest => |r| Description { lease: Some(r.id), ..change().short().with_id("lease", r.id) },
-    LeaseTimeToLiveRequest => |r| Description { inspected: Some((r.id, r.keys)), ..read().short().with_id("lease", r.id) },
-    LeaseLeasesRequest => |_| read().short(),
+    LeaseGrantRequest => |r| Description { is_grant: true, ..mutation().taking_seat().with_detail("ttl", r.ttl) },
+    LeaseRevokeRequest => |r| Description { lease: Some(r.id), ..mutation().taking_seat().with_id("lease", r.id) },
+    LeaseTimeToLiveRequest => |r| Description { inspected_lease: Some((r.id, r.keys)), ..read().taking_seat().with_id("lease", r.id) },
+    LeaseLeasesRequest => |_| read().taking_seat(),
 
-    lock::LockRequest => |r| change().on(join(&r.name, &Bytes::new(), r.lease)),
-    lock::UnlockRequest => |r| change().short().on(delete(&r.key, &Bytes::new())),
-    election::CampaignRequest => |r| change().on(join(&r.name, &r.value, r.lease)),
+    lock::LockRequest => |r| mutation().with_operation(join_queue(&r.name, &Bytes::new(), r.lease)),
+    lock::UnlockRequest => |r| mutation().taking_seat().with_operation(delete(&r.key, &Bytes::new())),
+    election::CampaignRequest => |r| mutation().with_operation(join_queue(&r.name, &r.value, r.lease)),
     election::ProclaimRequest => |r| {
         let leader = r.leader.clone().unwrap_or_default();
-        change().short().on(write(&leader.key, Some(&r.value), leader.lease))
+        mutation().taking_seat().with_operation(write(&leader.key, Some(&r.value), leader.lease))
     },
     election::ResignRequest => |r| {
         let leader = r.leader.clone().unwrap_or_default();
-        change().short().on(delete(&leader.key, &Bytes::new()))
+        mutation().taking_seat().with_operation(delete(&leader.key, &Bytes::new()))
     },
-    election::LeaderRequest => |r| range(&first(&prefix_of(&r.name))),
+    election::LeaderRequest => |r| range(&first_in_queue(&queue_prefix(&r.name))),
 
-    AuthenticateRequest => |r| Description { is_login: true, ..change().short().with("name", &*r.name) },
-    AuthEnableRequest => |_| change(),
-    AuthDisableRequest => |_| change(),
+    AuthenticateRequest => |r| Description { is_login: true, ..mutation().taking_seat().with_detail("name", &*r.name) },
+    AuthEnableRequest => |_| mutation(),
+    AuthDisableRequest => |_| mutation(),
     AuthStatusRequest => |_| read(),
-    AuthUserAddRequest => |r| change().with("name", &*r.name),
-    AuthUserGetRequest => |r| read().with("name", &*r.name),
+    AuthUserAddRequest => |r| mutation().with_detail("name", &*r.name),
+    AuthUserGetRequest => |r| read().with_detail("name", &*r.name),
     AuthUserListRequest => |_| read(),
-    AuthUserDeleteRequest => |r| change().with("name", &*r.name),
-    AuthUserChangePasswordRequest => |r| change().with("name", &*r.name),
-    AuthUserGrantRoleRequest => |r| change().with("name", &*r.user).with("role", &*r.role),
-    AuthUserRevokeRoleRequest => |r| change().with("name", &*r.name).with("role", &*r.role),
-    AuthRoleAddRequest => |r| change().with("role", &*r.name),
-    AuthRoleGetRequest => |r| read().with("role", &*r.role),
+    AuthUserDeleteRequest => |r| mutation().with_detail("name", &*r.name),
+    AuthUserChangePasswordRequest => |r| mutation().with_detail("name", &*r.name),
+    AuthUserGrantRoleRequest => |r| mutation().with_detail("name", &*r.user).with_detail("role", &*r.role),
+    AuthUserRevokeRoleRequest => |r| mutation().with_detail("name", &*r.name).with_detail("role", &*r.role),
+    AuthRoleAddRequest => |r| mutation().with_detail("role", &*r.name),
+    AuthRoleGetRequest => |r| read().with_detail("role", &*r.role),
     AuthRoleListRequest => |_| read(),
-    AuthRoleDeleteRequest => |r| change().with("role", &*r.role),
+    AuthRoleDeleteRequest => |r| mutation().with_detail("role", &*r.role),
     AuthRoleGrantPermissionRequest => |r| {
         let granted = r.perm.clone().unwrap_or_default();
-        let description = change().with("role", &*r.name).with("permission", granted.perm_type().as_str_name());
+        let description = mutation().with_detail("role", &*r.name).with_detail("permission", granted.perm_type().as_str_name());
         description.with_range(&granted.key, &granted.range_end)
     },
-    AuthRoleRevokePermissionRequest => |r| change().with("role", &*r.role).with_range(&r.key, &r.range_end),
+    AuthRoleRevokePermissionRequest => |r| mutation().with_detail("role", &*r.role).with_range(&r.key, &r.range_end),
 
-    MemberAddRequest => |r| change().with("peerURLs", r.peer_ur_ls.join(",")).with("isLearner", r.is_learner),
-    MemberRemoveRequest => |r| change().with_id("memberID", r.id),
-    MemberUpdateRequest => |r| change().with_id("memberID", r.id).with("peerURLs", r.peer_ur_ls.join(",")),
-    MemberPromoteRequest => |r| change().with_id("memberID", r.id),
+    MemberAddRequest => |r| mutation().with_detail("peerURLs", r.peer_ur_ls.join(",")).with_detail("isLearner", r.is_learner),
+    MemberRemoveRequest => |r| mutation().with_id("memberID", r.id),
+    MemberUpdateRequest => |r| mutation().with_id("memberID", r.id).with_detail("peerURLs", r.peer_ur_ls.join(",")),
+    MemberPromoteRequest => |r| mutation().with_id("memberID", r.id),
     MemberListRequest => |_| read(),
 
     AlarmRequest => |r| match r.action() {
         AlarmAction::Get => read(),
         action => {
-            let description = change().with("action", action.as_str_name());
-            description.with("alarm", r.alarm().as_str_name()).with_id("memberID", r.member_id)
+            let description = mutation().with_detail("action", action.as_str_name());
+            description.with_detail("alarm", r.alarm().as_str_name()).with_id("memberID", r.member_id)
         }
     },
     StatusRequest => |_| read(),
     HashRequest => |_| read(),
     HashKvRequest => |_| read(),
-    DefragmentRequest => |_| change(),
-    MoveLeaderRequest => |r| change().with_id("memberID", r.target_id),
-    DowngradeRequest => |r| change().with("action", r.action().as_str_name()).with("version", &*r.version),
+    DefragmentRequest => |_| mutation(),
+    MoveLeaderRequest => |r| mutation().with_id("memberID", r.target_id),
+    DowngradeRequest => |r| mutation().with_detail("action", r.action().as_str_name()).with_detail("version", &*r.version),
     // These two copy all keys, so they are always recorded.
-    SnapshotRequest => |_| change(),
-    FollowRequest => |_| change(),
+    SnapshotRequest => |_| mutation(),
+    FollowRequest => |_| mutation(),
     UsageRequest => |_| read(),
 }
 
+/// Implements [`Outcome`] for each response type. A closure adds what only the response shows to the description.
 macro_rules! outcomes {
-    ($($response:ty $(=> |$r:ident, $description:ident| $amend:expr)?,)*) => {
+    ($($response:ty $(=> |$r:ident, $description:ident| $add_to_description:expr)?,)*) => {
         $(impl Outcome for $response {
             fn bytes(&self) -> usize {
                 self.encoded_len()
@@ -318,9 +328,9 @@ macro_rules! outcomes {
                 self.header.map_or(0, |header| header.revision)
             }
 
-            $(fn amend(&self, $description: &mut Description) {
+            $(fn add_to_description(&self, $description: &mut Description) {
                 let $r = self;
-                $amend;
+                $add_to_description;
             })?
         })*
     };
@@ -331,7 +341,7 @@ outcomes! {
     DeleteRangeResponse => |r, description| description.details.push(("deleted", json!(r.deleted))),
     TxnResponse => |r, description| {
         description.operations.clear();
-        flatten(&description.txn.take().unwrap_or_default(), Some(r), description);
+        add_txn_operations(&description.txn.take().unwrap_or_default(), Some(r), description);
         description.details.push(("succeeded", json!(r.succeeded)));
     },
     LeaseGrantResponse => |r, description| {

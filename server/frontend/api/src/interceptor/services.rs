@@ -1,4 +1,4 @@
-//! Wraps the services, so that their handlers need not know of interceptor. A method that is missing here does not
+//! Wraps the services, so that their handlers need not know of the interceptor. A method that is missing here does not
 //! compile.
 
 use futures::{Stream, StreamExt, stream::BoxStream};
@@ -19,7 +19,7 @@ use super::{Call, Source};
 use crate::{
     Services, auth::AuthService, cluster::ClusterService, election::ElectionService,
     journal::JournalService, kv::KvService, lease::LeaseService, lock::LockService,
-    maintenance::MaintenanceService, methods::position, usage::UsageService,
+    maintenance::MaintenanceService, methods::index_of, usage::UsageService,
 };
 
 /// A service whose calls are intercepted.
@@ -54,6 +54,7 @@ fn pace<R: Message + 'static>(
     Ok(opened?.map(|responses| responses.then(send).boxed()))
 }
 
+/// Implements a service for [`Intercepted`]. It lists unary methods, then `streams`, then those that pass `direct`ly.
 macro_rules! intercept {
     ($trait:ident for $service:ident, $name:literal {
         $($unary:ident $method:literal ($request:ty) -> $response:ty;)*
@@ -65,8 +66,9 @@ macro_rules! intercept {
         #[tonic::async_trait]
         impl<B: Services> $trait for Intercepted<$service<B>> {
             $(async fn $unary(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
-                let (backend, method) = (&self.0.0, const { position($name, $method) });
-                let call = Call::begin(backend, Source::of(backend, &request), method, request.get_ref()).await?;
+                let backend = &self.0.0;
+                let method = const { index_of($name, $method) };
+                let call = Call::begin(backend, Source::from_request(backend, &request), method, request.get_ref()).await?;
                 let reply = self.0.$unary(request).await;
                 if let Some(mut call) = call {
                     if let Some(revoked) = reply.as_ref().ok().and_then(|reply| reply.extensions().get()) {
@@ -80,8 +82,9 @@ macro_rules! intercept {
             $(type $kind = Responses<$item>;
 
             async fn $stream(&self, request: Request<$stream_request>) -> Result<Response<Self::$kind>, Status> {
-                let (backend, method) = (&self.0.0, const { position($name, $stream_method) });
-                let call = Call::begin(backend, Source::of(backend, &request), method, request.get_ref()).await?;
+                let backend = &self.0.0;
+                let method = const { index_of($name, $stream_method) };
+                let call = Call::begin(backend, Source::from_request(backend, &request), method, request.get_ref()).await?;
                 pace(call, self.0.$stream(request).await)
             })*
 
@@ -94,7 +97,7 @@ macro_rules! intercept {
     };
 }
 
-// The last four meet their hot calls in `KvCall::serve`, which intercepts them.
+// `KvCall::serve` intercepts the last four, because their hot calls pass there too.
 intercept! { Kv for KvService, "etcdserverpb.KV" {
     compact "Compact" (CompactionRequest) -> CompactionResponse;
 } streams {

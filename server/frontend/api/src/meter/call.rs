@@ -26,7 +26,7 @@ pub(crate) struct MeteredCall {
 }
 
 impl MeteredCall {
-    /// Counts the start of a call. `method` is a position in [`METHODS`], and `version` the client's API version.
+    /// Counts the start of a call. `method` is an index in [`METHODS`], and `version` the client's API version.
     pub fn begin(
         meter: Arc<Meter>,
         method: usize,
@@ -44,7 +44,7 @@ impl MeteredCall {
         }
     }
 
-    /// The position of its method in [`METHODS`].
+    /// The index of its method in [`METHODS`].
     pub fn method(&self) -> usize {
         self.method
     }
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_without_an_end_was_given_up() {
+    fn dropped_call_counts_as_canceled_or_timed_out() {
         let meter = Arc::new(Meter::default());
         let watch = meter.method_of("/etcdserverpb.Watch/Watch").unwrap();
         let now = time::Instant::now();

@@ -16,7 +16,7 @@ const IDLE_MIN_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 pub(super) struct Pings {
     last_input: Instant,
     /// When a keepalive ping was sent, if there has been no input since.
-    probed: Option<Instant>,
+    keepalive_sent_at: Option<Instant>,
     /// The payload of the client's last ping until it is acknowledged, and the deadline for that.
     unacknowledged: Option<([u8; 8], Instant)>,
     last_ping: Option<Instant>,
@@ -29,7 +29,7 @@ impl Pings {
     pub fn new(now: Instant) -> Self {
         Self {
             last_input: now,
-            probed: None,
+            keepalive_sent_at: None,
             unacknowledged: None,
             last_ping: None,
             strikes: 0,
@@ -39,7 +39,7 @@ impl Pings {
 
     pub fn record_input(&mut self, now: Instant) {
         self.last_input = now;
-        self.probed = None;
+        self.keepalive_sent_at = None;
     }
 
     pub fn record_response(&mut self) {
@@ -97,7 +97,7 @@ impl Pings {
         if deadline.is_none_or(|deadline| now < deadline) {
             return Ok(false);
         }
-        match self.probed.replace(now) {
+        match self.keepalive_sent_at.replace(now) {
             None => Ok(true),
             Some(_) => Err(ErrorCode::NoError.because("keepalive timeout")),
         }
@@ -110,8 +110,8 @@ impl Pings {
     }
 
     fn keepalive_deadline(&self, settings: &Settings) -> Option<Instant> {
-        match self.probed {
-            Some(probed) => probed.checked_add(settings.keepalive_timeout),
+        match self.keepalive_sent_at {
+            Some(keepalive_sent_at) => keepalive_sent_at.checked_add(settings.keepalive_timeout),
             None => self.last_input.checked_add(settings.keepalive_interval),
         }
     }

@@ -60,8 +60,8 @@ impl Connection {
             return Ok(());
         }
         self.pings.record_input(now);
-        let received = self.receive_frames(input, &mut notify);
-        received.map_err(|error| self.fail(error))?;
+        self.receive_frames(input, &mut notify)
+            .map_err(|error| self.fail(error))?;
         self.receive_window.announce(0, &mut self.output);
         Ok(())
     }
@@ -112,31 +112,34 @@ impl Connection {
         if let Some(block) = self.partial_block.take() {
             return self.receive_continuation(block, header, payload, notify);
         }
+
         match (header.kind, header.stream) {
             (kind::SETTINGS, 0) => self.receive_settings(header, payload),
             _ if !self.has_client_settings => violation("the first frame is not SETTINGS"),
             (kind::DATA, 1..) => self.receive_data(header, payload, notify),
             (kind::HEADERS, 1..) => self.receive_headers(header, payload, notify),
             (kind::PRIORITY, 1..) => {
-                let fields = exactly(payload)?;
+                let fields = fixed_length(payload)?;
                 if depends_on(header.stream, fields) {
                     return violation("a stream depends on itself");
                 }
                 Ok(())
             }
             (kind::RST_STREAM, 1..) => {
-                exactly::<4>(payload)?;
+                fixed_length::<4>(payload)?;
                 self.check_not_idle(header.stream)?;
                 if self.remove(header.stream) {
                     notify(header.stream, Event::Reset);
                 }
                 Ok(())
             }
-            (kind::PING, 0) => self.receive_ping(header, exactly(payload)?),
+            (kind::PING, 0) => self.receive_ping(header, fixed_length(payload)?),
             // The client finishes its calls, and then closes the connection itself.
-            (kind::GOAWAY, 0) => exactly::<8>(payload.get(..8).unwrap_or_default()).map(|_| ()),
+            (kind::GOAWAY, 0) => {
+                fixed_length::<8>(payload.get(..8).unwrap_or_default()).map(|_| ())
+            }
             (kind::WINDOW_UPDATE, id) => {
-                self.receive_window_update(id, read_u31(exactly(payload)?), notify)
+                self.receive_window_update(id, read_u31(fixed_length(payload)?), notify)
             }
             (kind::PUSH_PROMISE | kind::CONTINUATION, _) => violation("an unexpected frame"),
             (..=kind::CONTINUATION, _) => violation("a frame on the wrong stream"),
@@ -173,10 +176,12 @@ impl Connection {
         if !self.receive_window.admit(payload.len()) {
             return Err(ErrorCode::FlowControl.because("data beyond the connection's window"));
         }
+
         let stream = self.streams.get_mut(&id);
-        let admitted = stream.ok_or(ErrorCode::StreamClosed);
-        let admitted = admitted.and_then(|stream| stream.admit(data.len(), payload.len()));
-        let wanted = match admitted {
+        let admitted = stream
+            .ok_or(ErrorCode::StreamClosed)
+            .and_then(|stream| stream.admit(data.len(), payload.len()));
+        let accepted = match admitted {
             Ok(Incoming::Open) => data,
             Ok(_) => &[],
             Err(code) => {
@@ -185,11 +190,12 @@ impl Connection {
                 return Ok(());
             }
         };
-        if wanted.len() < payload.len() {
-            self.release(id, payload.len() - wanted.len());
+
+        if accepted.len() < payload.len() {
+            self.release(id, payload.len() - accepted.len());
         }
-        if !wanted.is_empty() {
-            notify(id, Event::Data(wanted));
+        if !accepted.is_empty() {
+            notify(id, Event::Data(accepted));
         }
         if header.has(flag::END_STREAM) {
             self.end_request(id, notify);
@@ -224,7 +230,7 @@ impl Connection {
         };
         if header.has(flag::PRIORITY) {
             let fields = fragment.split_off(..PRIORITY_BYTES).unwrap_or_default();
-            start.depends_on_itself = depends_on(header.stream, exactly(fields)?);
+            start.depends_on_itself = depends_on(header.stream, fixed_length(fields)?);
         }
         if header.has(flag::END_HEADERS) {
             return self.receive_block(start, fragment, notify);
@@ -267,8 +273,9 @@ impl Connection {
     ) -> Outcome {
         // Also for a stream that is refused: later blocks refer to the table entries of this one.
         let mut head = Head::new();
-        let decoded = self.decoder.decode(block, |field| head.push(field));
-        decoded.ok_or(ErrorCode::Compression.because("an invalid header block"))?;
+        self.decoder
+            .decode(block, |field| head.push(field))
+            .ok_or(ErrorCode::Compression.because("an invalid header block"))?;
         let id = start.stream;
         if id.is_multiple_of(2) {
             return Err(ErrorCode::Protocol.because("an even stream ID"));
@@ -297,7 +304,8 @@ impl Connection {
         head: Head,
         notify: &mut impl FnMut(u32, Event<'_>),
     ) {
-        let (id, verdict) = (start.stream, head.verdict());
+        let id = start.stream;
+        let verdict = head.verdict();
         if start.depends_on_itself || matches!(verdict, Verdict::Malformed | Verdict::Trailers) {
             return self.push_reset(id, ErrorCode::Protocol);
         }
@@ -307,6 +315,7 @@ impl Connection {
         {
             return self.push_reset(id, ErrorCode::RefusedStream);
         }
+
         let is_too_large = verdict == Verdict::TooLarge;
         let stream = Stream {
             request: if is_too_large {
@@ -320,6 +329,7 @@ impl Connection {
             queue: Queue::default(),
             is_response_ended: false,
         };
+
         self.streams.insert(id, stream);
         if !is_too_large {
             notify(id, Event::Request(head));
@@ -335,12 +345,14 @@ impl Connection {
 
     fn receive_settings(&mut self, header: Header, payload: &[u8]) -> Outcome {
         if header.has(flag::ACK) {
-            return exactly::<0>(payload).map(|_| ());
+            return fixed_length::<0>(payload).map(|_| ());
         }
         let (settings, rest) = payload.as_chunks::<SETTING_BYTES>();
-        exactly::<0>(rest)?;
+        fixed_length::<0>(rest)?;
+
         // Applied once for the frame: a change visits every stream.
         let mut window = self.initial_send_window;
+        // Each setting: two bytes of identifier, and four of value.
         for [a, b, value @ ..] in settings {
             let value = u32::from_be_bytes(*value);
             match u16::from_be_bytes([*a, *b]) {
@@ -361,6 +373,7 @@ impl Connection {
                 _ => {}
             }
         }
+
         self.set_initial_send_window(window)?;
         self.has_client_settings = true;
         self.output.push_frame(kind::SETTINGS, flag::ACK, 0, &[]);
@@ -369,8 +382,8 @@ impl Connection {
 
     fn set_initial_send_window(&mut self, window: u32) -> Outcome {
         let before = std::mem::replace(&mut self.initial_send_window, window);
-        let growth = i64::from(window) - i64::from(before);
-        if growth == 0 {
+        let delta = i64::from(window) - i64::from(before);
+        if delta == 0 {
             return Ok(());
         }
         self.window_visits += self.streams.len();
@@ -378,7 +391,7 @@ impl Connection {
             return Err(ErrorCode::EnhanceYourCalm.because("too many changes of the window size"));
         }
         for (id, stream) in &mut self.streams {
-            stream.send_window += growth;
+            stream.send_window += delta;
             if stream.send_window > MAX_U31.into() {
                 return Err(ErrorCode::FlowControl.because("a stream's window overflows"));
             }
@@ -418,7 +431,8 @@ impl Connection {
     fn receive_ping(&mut self, header: Header, payload: [u8; 8]) -> Outcome {
         if !header.has(flag::ACK) {
             self.acknowledge_ping();
-            let (limit, is_idle) = (self.settings.min_ping_interval, self.streams.is_empty());
+            let limit = self.settings.min_ping_interval;
+            let is_idle = self.streams.is_empty();
             return self.pings.record_ping(payload, limit, is_idle);
         }
         if self.phase == Phase::Announced && payload == SHUTDOWN_PING {
@@ -456,9 +470,9 @@ fn frame_length(bytes: &[u8]) -> Result<usize, ProtocolError> {
 }
 
 /// A payload that must have a fixed length.
-fn exactly<const N: usize>(payload: &[u8]) -> Result<[u8; N], ProtocolError> {
-    let wrong = |_| ErrorCode::FrameSize.because("a frame has the wrong length");
-    payload.try_into().map_err(wrong)
+fn fixed_length<const N: usize>(payload: &[u8]) -> Result<[u8; N], ProtocolError> {
+    let wrong_length = |_| ErrorCode::FrameSize.because("a frame has the wrong length");
+    payload.try_into().map_err(wrong_length)
 }
 
 fn depends_on(stream: u32, [dependency @ .., _weight]: [u8; PRIORITY_BYTES]) -> bool {

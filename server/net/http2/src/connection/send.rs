@@ -74,16 +74,22 @@ impl Stream {
 }
 
 impl Connection {
-    /// Begins a response. With `ends` it has no body.
-    pub fn send_head(&mut self, id: u32, status: StatusCode, headers: &HeaderMap, ends: bool) {
+    /// Begins a response. With `ends_stream` it has no body.
+    pub fn send_head(
+        &mut self,
+        id: u32,
+        status: StatusCode,
+        headers: &HeaderMap,
+        ends_stream: bool,
+    ) {
         if !self.streams.contains_key(&id) {
             return;
         }
-        self.push_block(id, ends, |encoder, block| {
+        self.push_block(id, ends_stream, |encoder, block| {
             encoder.add_status(block, status);
             encoder.add_all(block, headers);
         });
-        if ends {
+        if ends_stream {
             self.record_response_ended(id);
         }
     }
@@ -160,8 +166,9 @@ impl Connection {
 
     /// Whether a stream has data that is not in the output yet.
     pub fn has_queued(&self, id: u32) -> bool {
-        let stream = self.streams.get(&id);
-        stream.is_some_and(|stream| !stream.queue.chunks.is_empty())
+        self.streams
+            .get(&id)
+            .is_some_and(|stream| !stream.queue.chunks.is_empty())
     }
 
     /// Ends a response after its data.
@@ -202,6 +209,7 @@ impl Connection {
                 continue;
             };
             stream.queue.is_scheduled = false;
+
             let window = stream.send_window.min(self.send_window);
             let mut allowed = usize::try_from(window).unwrap_or(0).min(TURN_BYTES);
             while allowed > 0
@@ -218,6 +226,7 @@ impl Connection {
                     stream.queue.chunks.pop_front();
                 }
             }
+
             if !stream.queue.chunks.is_empty() {
                 stream.schedule(id, &mut self.sendable);
             } else if let Some(end) = stream.queue.end.take() {
@@ -237,11 +246,17 @@ impl Connection {
     }
 
     /// Sends the header block that `encode` writes.
-    fn push_block(&mut self, id: u32, ends: bool, encode: impl FnOnce(&mut Encoder, &mut Vec<u8>)) {
+    fn push_block(
+        &mut self,
+        id: u32,
+        ends_stream: bool,
+        encode: impl FnOnce(&mut Encoder, &mut Vec<u8>),
+    ) {
         self.encoder.begin(&mut self.block);
         encode(&mut self.encoder, &mut self.block);
         let mut rest = &self.block[..];
-        let (mut kind, mut flags) = (kind::HEADERS, if ends { flag::END_STREAM } else { 0 });
+        let mut kind = kind::HEADERS;
+        let mut flags = if ends_stream { flag::END_STREAM } else { 0 };
         while rest.len() > self.max_payload {
             let fragment;
             (fragment, rest) = rest.split_at(self.max_payload);

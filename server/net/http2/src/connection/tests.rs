@@ -37,8 +37,21 @@ fn window_update(stream: u32, increment: u32) -> Vec<u8> {
     frame(kind::WINDOW_UPDATE, 0, stream, &increment.to_be_bytes())
 }
 
+fn reset(stream: u32) -> Vec<u8> {
+    frame(
+        kind::RST_STREAM,
+        0,
+        stream,
+        &(ErrorCode::NoError as u32).to_be_bytes(),
+    )
+}
+
 fn initial_window(size: u32) -> Vec<u8> {
-    let setting = [&[0, 4][..], &size.to_be_bytes()].concat();
+    let setting = [
+        &setting::INITIAL_WINDOW_SIZE.to_be_bytes()[..],
+        &size.to_be_bytes(),
+    ]
+    .concat();
     frame(kind::SETTINGS, 0, 0, &setting)
 }
 
@@ -81,7 +94,7 @@ impl Client {
         Ok(events)
     }
 
-    /// All frames that the server can send now.
+    /// All frames that the server can send now, each with its payload.
     fn read(&mut self) -> Vec<(Header, Vec<u8>)> {
         let mut bytes = Vec::new();
         loop {
@@ -95,7 +108,8 @@ impl Client {
             }
             output.advance(output.len());
         }
-        let (mut frames, mut rest) = (Vec::new(), &bytes[..]);
+        let mut frames = Vec::new();
+        let mut rest = &bytes[..];
         while let Some((header, after)) = rest.split_first_chunk() {
             let header = Header::parse(header);
             frames.push((header, after[..header.length].to_vec()));
@@ -105,15 +119,19 @@ impl Client {
     }
 
     /// The type, stream and length of those frames.
-    fn read_outline(&mut self) -> Vec<(u8, u32, usize)> {
+    fn read_frame_headers(&mut self) -> Vec<(u8, u32, usize)> {
         let headers = self.read().into_iter().map(|(header, _)| header);
-        headers.map(|of| (of.kind, of.stream, of.length)).collect()
+        headers
+            .map(|header| (header.kind, header.stream, header.length))
+            .collect()
     }
 
     fn read_data_bytes(&mut self) -> usize {
-        let frames = self.read_outline().into_iter();
-        let data = frames.filter(|(kind, ..)| *kind == kind::DATA);
-        data.map(|(.., length)| length).sum()
+        self.read_frame_headers()
+            .into_iter()
+            .filter(|(kind, ..)| *kind == kind::DATA)
+            .map(|(.., length)| length)
+            .sum()
     }
 
     fn wait(&mut self, time: Duration) -> Result<(), ProtocolError> {
@@ -133,10 +151,10 @@ fn input_may_be_split_anywhere() {
         frame(kind::DATA, flag::END_STREAM, 1, &[1; 100]),
     ];
     let input = input.concat();
-    for step in 1..=input.len() {
+    for chunk_size in 1..=input.len() {
         let mut client = Client::new();
-        let pieces = input.chunks(step);
-        let events: Vec<_> = pieces
+        let events: Vec<_> = input
+            .chunks(chunk_size)
             .flat_map(|piece| client.send(piece).unwrap())
             .collect();
         assert_eq!(events, ["1 request", "1 data 3", "1 data 100", "1 end"]);
@@ -144,7 +162,7 @@ fn input_may_be_split_anywhere() {
 }
 
 #[test]
-fn a_response_waits_for_both_windows_and_its_end_follows() {
+fn response_waits_for_stream_and_connection_windows() {
     let mut client = Client::new();
     client.send(&initial_window(10)).unwrap();
     client.send(&request(1, flag::END_STREAM)).unwrap();
@@ -152,12 +170,14 @@ fn a_response_waits_for_both_windows_and_its_end_follows() {
     assert!(!client.server.send_data(1, chunk(100_000)));
     client.server.send_end(1, End::GrpcOk);
     assert_eq!(client.read_data_bytes(), 10);
+
     // A smaller initial window makes the stream's window negative.
     client.send(&initial_window(0)).unwrap();
     client.send(&window_update(1, 15)).unwrap();
     assert_eq!(client.read_data_bytes(), 5);
     client.send(&initial_window(1 << 20)).unwrap();
-    assert_eq!(client.read_data_bytes(), 65_535 - 15);
+    assert_eq!(client.read_data_bytes(), DEFAULT_WINDOW as usize - 15);
+
     client.send(&window_update(0, 1 << 20)).unwrap();
     let frames = client.read();
     let (trailers, _) = frames.last().unwrap();
@@ -166,7 +186,7 @@ fn a_response_waits_for_both_windows_and_its_end_follows() {
 }
 
 #[test]
-fn a_long_response_does_not_hold_up_a_short_one() {
+fn long_response_does_not_delay_short_one() {
     let mut client = Client::new();
     let open = [initial_window(1 << 30), window_update(0, 1 << 30)];
     client.send(&open.concat()).unwrap();
@@ -174,13 +194,13 @@ fn a_long_response_does_not_hold_up_a_short_one() {
         client.send(&request(id, flag::END_STREAM)).unwrap();
         client.server.send_data(id, chunk(length));
     }
-    let frames = client.read_outline();
+    let frames = client.read_frame_headers();
     let last_short = frames.iter().rposition(|(_, stream, _)| *stream == 3);
     assert!(last_short.unwrap() < 10, "{last_short:?}");
 }
 
 #[test]
-fn a_chunk_is_counted_until_its_memory_is_free() {
+fn chunk_is_counted_until_freed() {
     #[derive(Default)]
     struct Sent(AtomicUsize);
     impl Receipt for Sent {
@@ -188,7 +208,8 @@ fn a_chunk_is_counted_until_its_memory_is_free() {
             self.0.fetch_add(bytes, Relaxed);
         }
     }
-    let (mut client, sent) = (Client::new(), Arc::new(Sent::default()));
+    let mut client = Client::new();
+    let sent = Arc::new(Sent::default());
     client.send(&request(1, flag::END_STREAM)).unwrap();
     let counted = Chunk {
         receipt: Some(sent.clone()),
@@ -196,34 +217,36 @@ fn a_chunk_is_counted_until_its_memory_is_free() {
     };
     client.server.send_data(1, counted);
     client.server.send_queued(|_| {});
-    assert_eq!(sent.0.load(Relaxed), 65_535);
+    assert_eq!(sent.0.load(Relaxed), DEFAULT_WINDOW as usize);
+
     // The output still refers to the chunk after a reset.
-    client
-        .send(&frame(kind::RST_STREAM, 0, 1, &[0; 4]))
-        .unwrap();
+    client.send(&reset(1)).unwrap();
     assert!(Arc::strong_count(&sent) > 1);
     client.read();
     assert_eq!(Arc::strong_count(&sent), 1);
 }
 
 #[test]
-fn windows_reopen_only_for_what_is_consumed() {
+fn windows_reopen_only_for_consumed_bytes() {
     let mut client = Client::new();
     client.send(&request(1, 0)).unwrap();
-    let piece = frame(kind::DATA, 0, 1, &[0; 16 << 10]);
-    client.send(&piece.repeat(128)).unwrap();
+    let data_frame = frame(kind::DATA, 0, 1, &[0; 16 << 10]);
+    // This fills the stream's window of 2 MiB.
+    client.send(&data_frame.repeat(128)).unwrap();
     assert_eq!(client.read(), []);
+
     client.server.release(1, 1 << 20);
     let frames = client.read();
     assert_eq!(frames[0].1, (1_u32 << 20).to_be_bytes());
-    client.send(&piece.repeat(64)).unwrap();
-    assert_eq!(client.send(&piece).unwrap(), ["1 reset"]);
+
+    client.send(&data_frame.repeat(64)).unwrap();
+    assert_eq!(client.send(&data_frame).unwrap(), ["1 reset"]);
     assert_eq!(client.read()[0].1, [0, 0, 0, ErrorCode::FlowControl as u8]);
 }
 
 /// However a stream ends, the connection's window gets all its bytes again.
 #[test]
-fn the_window_of_a_connection_does_not_leak() {
+fn connection_window_does_not_leak() {
     let mut client = Client::new();
     let mut window = CONNECTION_WINDOW as usize;
     for id in (1..8000).step_by(2) {
@@ -233,7 +256,7 @@ fn the_window_of_a_connection_does_not_leak() {
             .unwrap();
         match id % 8 {
             1 => client.server.reset(id, ErrorCode::Internal),
-            3 => _ = client.send(&frame(kind::RST_STREAM, 0, id, &[0; 4])),
+            3 => _ = client.send(&reset(id)),
             5 => client.server.discard_request(id),
             _ => client.server.release(id, usize::MAX),
         }
@@ -252,7 +275,7 @@ fn the_window_of_a_connection_does_not_leak() {
 }
 
 #[test]
-fn a_request_that_is_not_wanted_is_reset_after_its_response() {
+fn discarded_request_is_reset_after_response() {
     let mut client = Client::new();
     client.send(&request(1, 0)).unwrap();
     client.server.discard_request(1);
@@ -265,13 +288,13 @@ fn a_request_that_is_not_wanted_is_reset_after_its_response() {
     assert_eq!(client.read(), []);
     client.server.send_end(1, End::Plain);
     let ended = [(kind::DATA, 1, 0), (kind::RST_STREAM, 1, 4)];
-    assert_eq!(client.read_outline(), ended);
+    assert_eq!(client.read_frame_headers(), ended);
     client.send(&frame(kind::DATA, 0, 1, b"late")).unwrap();
     assert_eq!(client.read(), []);
 }
 
 #[test]
-fn headers_beyond_the_limit_get_a_status_and_endless_ones_end_the_connection() {
+fn oversized_headers_get_431_and_endless_ones_goaway() {
     let mut client = Client::new();
     // One table entry of 4000 bytes, and a thousand references to it.
     let bomb = [POST, b"\x40\x01x\x7f\xa1\x1e", &[b'v'; 4000], &[0xbe; 1000]].concat();
@@ -283,6 +306,7 @@ fn headers_beyond_the_limit_get_a_status_and_endless_ones_end_the_connection() {
             .is_empty()
     );
     assert!(client.read()[0].1.ends_with(b"431"));
+
     client.send(&frame(kind::HEADERS, 0, 3, POST)).unwrap();
     let endless = frame(kind::CONTINUATION, 0, 3, &[]).repeat(10_000);
     let error = client.send(&endless).unwrap_err();
@@ -297,7 +321,9 @@ fn long_response_headers_are_continued() {
     status.insert("grpc-message", "m".repeat(20_000).parse().unwrap());
     client.server.send_grpc_head(1, Some(&status));
     let frames = client.read().into_iter();
-    let frames: Vec<_> = frames.map(|(of, _)| (of.kind, of.flags)).collect();
+    let frames: Vec<_> = frames
+        .map(|(header, _)| (header.kind, header.flags))
+        .collect();
     let expected = [
         (kind::HEADERS, flag::END_STREAM),
         (kind::CONTINUATION, flag::END_HEADERS),
@@ -316,15 +342,16 @@ fn streams_are_refused_while_many_small_responses_wait() {
         .unwrap()
         .is_empty()
     {
-        let (bytes, receipt) = (response.clone(), None);
+        let bytes = response.clone();
+        let receipt = None;
         client.server.send_data(id, Chunk { bytes, receipt });
         id += 2;
     }
     assert_eq!(client.server.streams.len(), MAX_SMALL_BYTES / 16_000 + 1);
-    client
-        .send(&frame(kind::RST_STREAM, 0, 1, &[0; 4]))
-        .unwrap();
+
+    client.send(&reset(1)).unwrap();
     assert!(!client.send(&request(id + 2, 0)).unwrap().is_empty());
+
     // Each change of the window visits all these streams.
     let changes = [initial_window(1), initial_window(0)].concat();
     let error = client.send(&changes.repeat(10_000)).unwrap_err();
@@ -332,7 +359,7 @@ fn streams_are_refused_while_many_small_responses_wait() {
 }
 
 #[test]
-fn small_responses_elsewhere_count_only_against_a_connection_that_has_many() {
+fn shared_small_response_limit_spares_light_connections() {
     let mut client = Client::new();
     client.send(&initial_window(0)).unwrap();
     client.server.set_small_bytes_elsewhere(MAX_SMALL_BYTES);
@@ -342,7 +369,8 @@ fn small_responses_elsewhere_count_only_against_a_connection_that_has_many() {
         .unwrap()
         .is_empty()
     {
-        let (bytes, receipt) = (Bytes::from(vec![0; 16_000]), None);
+        let bytes = Bytes::from(vec![0; 16_000]);
+        let receipt = None;
         client.server.send_data(id, Chunk { bytes, receipt });
         id += 2;
     }
@@ -354,22 +382,20 @@ fn small_responses_elsewhere_count_only_against_a_connection_that_has_many() {
 }
 
 #[test]
-fn reset_streams_leave_nothing_behind_a_closed_window() {
+fn reset_streams_are_freed_despite_closed_window() {
     let mut client = Client::new();
     for id in (1..20_000).step_by(2) {
         client.send(&request(id, flag::END_STREAM)).unwrap();
         client.server.send_data(id, chunk(1000));
         client.read();
-        client
-            .send(&frame(kind::RST_STREAM, 0, id, &[0; 4]))
-            .unwrap();
+        client.send(&reset(id)).unwrap();
     }
     assert!(client.server.sendable.len() <= IDLE_STREAMS);
     assert_eq!(client.server.small_bytes, 0);
 }
 
 #[test]
-fn an_acknowledgement_waits_briefly_for_other_output() {
+fn ping_ack_waits_briefly_for_other_output() {
     let mut client = Client::new();
     let ping = frame(kind::PING, 0, 0, b"12345678");
     client
@@ -378,9 +404,10 @@ fn an_acknowledgement_waits_briefly_for_other_output() {
     assert_eq!(client.read(), []);
     client.server.send_data(1, chunk(5));
     assert_eq!(
-        client.read_outline(),
+        client.read_frame_headers(),
         [(kind::DATA, 1, 5), (kind::PING, 0, 8)]
     );
+
     client.send(&ping).unwrap();
     assert_eq!(client.server.deadline(), Some(client.now + ACK_DELAY));
     client.wait(ACK_DELAY).unwrap();
@@ -403,7 +430,7 @@ fn is_disconnected(has_call: bool, pings: &[(u64, bool)]) -> bool {
 }
 
 #[test]
-fn a_client_that_pings_too_often_is_disconnected() {
+fn frequent_pings_disconnect_client() {
     assert!(is_disconnected(true, &[(1, false); 4]));
     assert!(!is_disconnected(true, &[(1, false); 3]));
     assert!(!is_disconnected(true, &[(5, false); 10]));
@@ -413,7 +440,7 @@ fn a_client_that_pings_too_often_is_disconnected() {
 }
 
 #[test]
-fn a_silent_client_is_pinged_and_then_disconnected() {
+fn silent_client_is_pinged_then_disconnected() {
     let mut client = Client::new();
     for _ in 0..2 {
         client
@@ -422,24 +449,27 @@ fn a_silent_client_is_pinged_and_then_disconnected() {
         client.wait(SETTINGS.keepalive_interval / 2).unwrap();
         assert_eq!(client.read(), []);
         client.wait(SETTINGS.keepalive_interval / 2).unwrap();
-        assert_eq!(client.read_outline(), [(kind::PING, 0, 8)]);
+        assert_eq!(client.read_frame_headers(), [(kind::PING, 0, 8)]);
         client.wait(SETTINGS.keepalive_timeout / 2).unwrap();
     }
     assert!(client.wait(SETTINGS.keepalive_timeout / 2).is_err());
 }
 
 #[test]
-fn a_shutdown_serves_the_requests_that_were_on_their_way() {
+fn shutdown_serves_requests_in_flight() {
     let mut client = Client::new();
     client.server.shut_down();
     let frames = client.read();
+    // The payload of a GOAWAY: the last stream that is served, and the error code.
     assert_eq!(frames[0].1, [0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0]);
+
     let acknowledgement = frame(kind::PING, flag::ACK, 0, &frames[1].1);
     let input = [request(1, flag::END_STREAM), acknowledgement, request(3, 0)];
     assert_eq!(
         client.send(&input.concat()).unwrap(),
         ["1 request", "1 end"]
     );
+
     let frames = client.read();
     assert_eq!(frames[0].1, [0, 0, 0, 1, 0, 0, 0, 0]);
     assert_eq!(frames[1].1, [0, 0, 0, ErrorCode::RefusedStream as u8]);

@@ -35,7 +35,7 @@ struct Pipe {
     unread: Vec<u8>,
     end: Option<Result<(), Aborted>>,
     reader: Option<Waker>,
-    is_reader_gone: bool,
+    is_reader_dropped: bool,
 }
 
 /// Creates a body that begins with `unread`.
@@ -65,8 +65,8 @@ impl BodySender {
         self.change(|pipe| pipe.end = Some(Ok(())));
     }
 
-    pub fn is_reader_gone(&self) -> bool {
-        self.0.lock().is_reader_gone
+    pub fn is_reader_dropped(&self) -> bool {
+        self.0.lock().is_reader_dropped
     }
 
     fn change(&self, change: impl FnOnce(&mut Pipe)) {
@@ -124,7 +124,7 @@ impl Body for RequestBody {
 impl Drop for RequestBody {
     fn drop(&mut self) {
         let mut pipe = self.pipe.lock();
-        pipe.is_reader_gone = true;
+        pipe.is_reader_dropped = true;
         let is_open = pipe.end.is_none();
         drop(pipe);
         if is_open {

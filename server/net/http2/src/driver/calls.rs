@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{
     body::{self, BodySender},
     signals::{CallWaker, Signals},
-    spawn_policy::Spread,
+    spawn_policy::SpawnPolicy,
 };
 use crate::{
     Chunk, Connection, End, ErrorCode, Event, Head, HotCall, HotReply, MAX_HOT_BYTES, Service,
@@ -46,7 +46,7 @@ pub(super) struct Calls<S: Service> {
     /// Lists that are swapped with those of `signals`.
     ready: Vec<u32>,
     consumed: Vec<(u32, usize)>,
-    spread: Spread,
+    spawn_policy: SpawnPolicy,
 }
 
 struct Arriving {
@@ -66,7 +66,7 @@ struct Running<B> {
 
 enum Stage<B> {
     Hot(HotCall),
-    Spread(AbortOnDropHandle<HotReply>),
+    Spawned(AbortOnDropHandle<HotReply>),
     Handler(AbortOnDropHandle<Response<B>>),
     Body(B),
     /// The whole response is with the connection.
@@ -84,7 +84,7 @@ impl<S: Service> Calls<S> {
             signals: Arc::default(),
             ready: Vec::new(),
             consumed: Vec::new(),
-            spread: Spread::default(),
+            spawn_policy: SpawnPolicy::default(),
         }
     }
 
@@ -156,6 +156,7 @@ impl<S: Service> Calls<S> {
         // Data that has waited goes first, or newer responses could keep it out of the output.
         self.send_queued(connection);
         let mut hot_polls = self.start_arrived(connection, now);
+
         for _ in 0..MAX_PASSES {
             self.send_queued(connection);
             self.signals.take(&mut self.ready, &mut self.consumed);
@@ -175,10 +176,11 @@ impl<S: Service> Calls<S> {
                 }
             }
         }
+
         // A single call, which may be polled twice, delays no other.
         if hot_polls > 2 {
             let ended = tokio::time::Instant::now().into_std();
-            self.spread.record(hot_polls, now, ended);
+            self.spawn_policy.record(hot_polls, now, ended);
         }
         if self.running.is_empty() {
             self.running.shrink_to(IDLE_STREAMS);
@@ -240,14 +242,14 @@ impl<S: Service> Calls<S> {
             return false;
         };
         connection.release(id, body.len());
-        let is_spread = self.spread.is_on(now);
-        let stage = if is_spread {
-            Stage::Spread(AbortOnDropHandle::new(tokio::spawn(call)))
+        let should_spawn = self.spawn_policy.is_on(now);
+        let stage = if should_spawn {
+            Stage::Spawned(AbortOnDropHandle::new(tokio::spawn(call)))
         } else {
             Stage::Hot(call)
         };
         self.start(id, stage, None, connection);
-        !is_spread
+        !should_spawn
     }
 
     fn start_handler(&mut self, id: u32, request: Arriving, connection: &mut Connection) {
@@ -298,7 +300,7 @@ impl<B: Body<Data = Bytes> + Unpin> Running<B> {
             connection.reset(id, ErrorCode::Internal);
             return Poll::Ready(());
         }
-        let unread = self.request.take_if(|request| request.is_reader_gone());
+        let unread = self.request.take_if(|request| request.is_reader_dropped());
         if unread.is_some() {
             connection.discard_request(id);
         }
@@ -330,7 +332,7 @@ impl<S: Service> Responder<'_, S> {
         loop {
             *stage = match stage {
                 Stage::Hot(call) => self.send_reply(ready!(call.as_mut().poll(cx))),
-                Stage::Spread(task) => {
+                Stage::Spawned(task) => {
                     self.send_reply(ready!(Pin::new(task).poll(cx)).map_err(|_| Failed)?)
                 }
                 Stage::Handler(task) => {
@@ -362,18 +364,24 @@ impl<S: Service> Responder<'_, S> {
 
     fn send_head<B: Body>(&mut self, response: Response<B>) -> Stage<B> {
         let (mut head, body) = response.into_parts();
-        let kind = head.headers.get(CONTENT_TYPE);
-        let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+        let is_grpc = head
+            .headers
+            .get(CONTENT_TYPE)
+            .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"));
         // HTTP requires the date. gRPC servers send none.
         if !is_grpc
             && let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now()))
         {
             head.headers.entry(DATE).or_insert(now);
         }
-        let ends = body.is_end_stream();
+        let ends_stream = body.is_end_stream();
         self.connection
-            .send_head(self.id, head.status, &head.headers, ends);
-        if ends { Stage::Done } else { Stage::Body(body) }
+            .send_head(self.id, head.status, &head.headers, ends_stream);
+        if ends_stream {
+            Stage::Done
+        } else {
+            Stage::Body(body)
+        }
     }
 
     /// Pending also while a chunk is queued. The call is woken when that is sent.

@@ -66,8 +66,8 @@ impl Signals {
         let mut pending = self.0.lock();
         pending.consumed.push((stream, bytes));
         pending.consumed_bytes += bytes;
-        let is_worth = pending.consumed_bytes >= WAKE_BYTES;
-        let task = pending.task.take_if(|_| is_worth);
+        let should_wake = pending.consumed_bytes >= WAKE_BYTES;
+        let task = pending.task.take_if(|_| should_wake);
         drop(pending);
         if let Some(task) = task {
             task.wake();

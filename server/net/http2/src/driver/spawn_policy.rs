@@ -1,7 +1,7 @@
 //! Decides when hot calls get tasks of their own.
 //!
 //! Within the connection's task, a call that reads from the disk delays all others of its connection, and they use only
-//! one core. A task for each call costs more than a call that finds its data in memory. So calls are spread over tasks
+//! one core. A task for each call costs more than a call that finds its data in memory. So calls get their own tasks
 //! only while they are slow.
 
 use std::time::{Duration, Instant};
@@ -10,17 +10,17 @@ use std::time::{Duration, Instant};
 const SLOW_POLL: Duration = Duration::from_micros(50);
 /// How many of the last eight batches must be slow. A single one may just have been preempted.
 const MIN_SLOW_BATCHES: u32 = 4;
-/// How long calls are spread before the connection tries again.
-const SPREAD_TIME: Duration = Duration::from_secs(1);
+/// How long calls get their own tasks before the connection tries again.
+const SPAWN_DURATION: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
-pub(super) struct Spread {
+pub(super) struct SpawnPolicy {
     /// One bit for each of the last batches.
     slow_batches: u8,
     until: Option<Instant>,
 }
 
-impl Spread {
+impl SpawnPolicy {
     pub fn is_on(&self, now: Instant) -> bool {
         self.until.is_some_and(|until| now < until)
     }
@@ -31,7 +31,7 @@ impl Spread {
         self.slow_batches = self.slow_batches << 1 | u8::from(is_slow);
         if self.slow_batches.count_ones() >= MIN_SLOW_BATCHES {
             self.slow_batches = 0;
-            self.until = Some(ended + SPREAD_TIME);
+            self.until = Some(ended + SPAWN_DURATION);
         }
     }
 }
@@ -41,17 +41,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_are_spread_only_while_many_batches_are_slow() {
-        let (mut spread, now) = (Spread::default(), Instant::now());
+    fn calls_are_spawned_only_while_batches_are_slow() {
+        let mut spawn_policy = SpawnPolicy::default();
+        let now = Instant::now();
         let later = now + 5 * SLOW_POLL;
         for n in 0..100 {
-            spread.record(if n % 3 == 0 { 2 } else { 10 }, now, later);
-            assert!(!spread.is_on(later));
+            spawn_policy.record(if n % 3 == 0 { 2 } else { 10 }, now, later);
+            assert!(!spawn_policy.is_on(later));
         }
         for _ in 0..MIN_SLOW_BATCHES {
-            spread.record(2, now, later);
+            spawn_policy.record(2, now, later);
         }
-        assert!(spread.is_on(later));
-        assert!(!spread.is_on(later + SPREAD_TIME));
+        assert!(spawn_policy.is_on(later));
+        assert!(!spawn_policy.is_on(later + SPAWN_DURATION));
     }
 }

@@ -31,7 +31,8 @@ impl Service for Echo {
     }
 
     fn call_hot(&self, head: &Head, body: &Bytes) -> Option<HotCall> {
-        let (body, running) = (body.clone(), Arc::clone(&self.0));
+        let body = body.clone();
+        let running = Arc::clone(&self.0);
         match head.path() {
             b"/hot/declined" => None,
             b"/hot/failed" => {
@@ -86,19 +87,20 @@ fn start(capacity: usize) -> (Server, DuplexStream) {
         keepalive_timeout: Duration::MAX,
         min_ping_interval: None,
     };
-    let (mut ours, theirs) = duplex(capacity);
-    let (running, (stop, stopped)) = (Arc::new(()), oneshot::channel());
+    let (mut server_end, client_end) = duplex(capacity);
+    let running = Arc::new(());
+    let (stop, stopped) = oneshot::channel();
     let service = Echo(Arc::clone(&running));
     let task = tokio::spawn(async move {
-        ours.read_exact(&mut [0; PREFACE.len()]).await?;
-        serve(ours, service, settings, async { _ = stopped.await }).await
+        server_end.read_exact(&mut [0; PREFACE.len()]).await?;
+        serve(server_end, service, settings, async { _ = stopped.await }).await
     });
     let server = Server {
         running,
         stop,
         task,
     };
-    (server, theirs)
+    (server, client_end)
 }
 
 async fn connect(capacity: usize) -> (Server, SendRequest<BoxedBody>) {
@@ -111,17 +113,18 @@ async fn connect(capacity: usize) -> (Server, SendRequest<BoxedBody>) {
 }
 
 fn post(path: &str, body: BoxedBody) -> Request<BoxedBody> {
-    let request = Request::post(format!("http://localhost{path}"));
-    request.body(body).unwrap()
+    Request::post(format!("http://localhost{path}"))
+        .body(body)
+        .unwrap()
 }
 
-fn whole(body: impl Into<Bytes>) -> BoxedBody {
-    let body = Full::new(body.into());
-    body.map_err(|never: Infallible| match never {})
+fn full_body(body: impl Into<Bytes>) -> BoxedBody {
+    Full::new(body.into())
+        .map_err(|never: Infallible| match never {})
         .boxed_unsync()
 }
 
-fn streamed() -> (mpsc::Sender<Result<Frame<Bytes>, Aborted>>, BoxedBody) {
+fn streamed_body() -> (mpsc::Sender<Result<Frame<Bytes>, Aborted>>, BoxedBody) {
     let (frames, body) = mpsc::channel(1);
     (
         frames,
@@ -145,10 +148,12 @@ async fn calls_of_all_sizes_share_a_connection() {
         let mut calls = JoinSet::new();
         let lengths = [0, 1, 5000, MAX_HOT_BYTES, MAX_HOT_BYTES + 1, 3 << 20];
         for (n, length) in lengths.into_iter().cycle().take(48).enumerate() {
-            let (client, body) = (client.clone(), vec![n as u8; length]);
+            let client = client.clone();
+            let body = vec![n as u8; length];
             calls.spawn(async move {
+                // The first half of the calls may be hot.
                 let path = if n < 24 { "/hot" } else { "/other" };
-                let echoed = call(client, path, whole(body.clone())).await.unwrap();
+                let echoed = call(client, path, full_body(body.clone())).await.unwrap();
                 if n < 24 && length <= MAX_HOT_BYTES {
                     assert!(echoed == [b"<", &body[..], b">"].concat(), "{n}");
                 } else {
@@ -161,25 +166,30 @@ async fn calls_of_all_sizes_share_a_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hot_call_ends_with_a_status_or_is_passed_on() {
+async fn hot_call_returns_status_or_falls_back() {
     let (_server, mut client) = connect(1 << 20).await;
-    let response = client.send_request(post("/hot", whole("x"))).await.unwrap();
+    let response = client
+        .send_request(post("/hot", full_body("x")))
+        .await
+        .unwrap();
     assert_eq!(response.headers()["content-type"], "application/grpc");
     let body = response.into_body().collect().await.unwrap();
     assert_eq!(body.trailers().unwrap()["grpc-status"], "0");
-    let failed = client.send_request(post("/hot/failed", whole("x"))).await;
+    let failed = client
+        .send_request(post("/hot/failed", full_body("x")))
+        .await;
     assert_eq!(failed.unwrap().headers()["grpc-status"], "5");
-    let declined = call(client.clone(), "/hot/declined", whole("x")).await;
+    let declined = call(client.clone(), "/hot/declined", full_body("x")).await;
     assert_eq!(declined.unwrap(), "x");
-    let other = client.send_request(post("/other", whole(""))).await;
+    let other = client.send_request(post("/other", full_body(""))).await;
     assert!(other.unwrap().headers().contains_key("date"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hot_call_waits_only_briefly_for_its_body() {
+async fn hot_call_waits_briefly_for_body() {
     let (_server, client) = connect(1 << 20).await;
     for (millis, expected) in [(2, "<ab>"), (100, "ab")] {
-        let (frames, body) = streamed();
+        let (frames, body) = streamed_body();
         let echoed = tokio::spawn(call(client.clone(), "/hot", body));
         for piece in ["a", "b"] {
             frames.send(Ok(Frame::data(piece.into()))).await.unwrap();
@@ -191,36 +201,38 @@ async fn a_hot_call_waits_only_briefly_for_its_body() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_canceled_call_is_dropped_and_a_failed_one_resets_only_its_stream() {
+async fn canceled_or_panicked_call_ends_only_its_stream() {
     let (server, client) = connect(1 << 20).await;
     for path in ["/hot/slow", "/slow"] {
-        let slow = tokio::spawn(call(client.clone(), path, whole("")));
+        let slow = tokio::spawn(call(client.clone(), path, full_body("")));
         sleep(Duration::from_secs(1)).await;
+        // The test, the service and the running call each hold a clone.
         assert_eq!(Arc::strong_count(&server.running), 3, "{path}");
         slow.abort();
         sleep(Duration::from_secs(1)).await;
         assert_eq!(Arc::strong_count(&server.running), 2, "{path}");
     }
-    assert!(call(client.clone(), "/panic", whole("")).await.is_err());
-    assert_eq!(call(client, "/other", whole("x")).await.unwrap(), "x");
+    assert!(call(client.clone(), "/panic", full_body("")).await.is_err());
+    assert_eq!(call(client, "/other", full_body("x")).await.unwrap(), "x");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_waits_for_open_calls() {
+async fn shutdown_waits_for_open_calls() {
     let (server, client) = connect(1 << 20).await;
-    let slow = tokio::spawn(call(client.clone(), "/slow", whole("x")));
+    let slow = tokio::spawn(call(client.clone(), "/slow", full_body("x")));
     sleep(Duration::from_secs(1)).await;
     server.stop.send(()).unwrap();
     sleep(Duration::from_secs(1)).await;
-    assert!(call(client, "/other", whole("x")).await.is_err());
+    assert!(call(client, "/other", full_body("x")).await.is_err());
     assert_eq!(slow.await.unwrap().unwrap(), "x");
     server.task.await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_does_not_read_its_acknowledgements_is_not_read() {
+async fn unread_acknowledgements_stop_reading_from_client() {
     let (_server, stream) = start(1 << 16);
     let (mut reader, mut writer) = tokio::io::split(stream);
+    // Empty SETTINGS frames of nine bytes. Each needs an acknowledgement of the same size.
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0].repeat(200_000);
     let mut flood = tokio::spawn(async move {
         writer.write_all(PREFACE).await.unwrap();

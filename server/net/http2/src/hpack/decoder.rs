@@ -47,8 +47,8 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// Passes each field of a block to `take`. `None` if the block is invalid; the decoder is then unusable.
-    pub fn decode(&mut self, mut block: &[u8], mut take: impl FnMut(Field<'_>)) -> Option<()> {
+    /// Passes each field of a block to `emit`. `None` if the block is invalid; the decoder is then unusable.
+    pub fn decode(&mut self, mut block: &[u8], mut emit: impl FnMut(Field<'_>)) -> Option<()> {
         // Size updates are allowed only at the start of a block.
         while let Some(0x20..0x40) = block.first() {
             self.max_size = read_integer(&mut block, 5).filter(|size| *size <= TABLE_BYTES)?;
@@ -56,11 +56,13 @@ impl Decoder {
         }
         while let Some(first) = block.first() {
             match first {
-                0x80.. => take(lookup(&self.table, read_integer(&mut block, 7)?)?),
+                // RFC 7541, section 6: an indexed field, a literal that is added to the table, a size update, another literal.
+                0x80.. => emit(lookup(&self.table, read_integer(&mut block, 7)?)?),
                 0x40.. => {
                     let field = self.read_literal(&mut block, 6)?;
-                    take(field);
-                    let (name_length, is_valid) = (field.name.len(), field.is_valid);
+                    emit(field);
+                    let name_length = field.name.len();
+                    let is_valid = field.is_valid;
                     self.insert(Entry {
                         bytes: self.literal[..].into(),
                         name_length,
@@ -68,7 +70,7 @@ impl Decoder {
                     });
                 }
                 0x20.. => return None,
-                _ => take(self.read_literal(&mut block, 4)?),
+                _ => emit(self.read_literal(&mut block, 4)?),
             }
         }
         self.literal.clear();
@@ -205,7 +207,8 @@ mod tests {
     }
 
     #[test]
-    fn a_field_stays_invalid_in_the_table() {
+    fn invalid_field_stays_invalid_in_table() {
+        // A=b is added to the table and read from it. Then a value with a line feed, and an empty name.
         let block = b"\x40\x01A\x01b\xbe\x00\x01a\x01\n\x00\x00\x00";
         let fields = decode(&mut Decoder::default(), block);
         assert_eq!(fields.unwrap(), "!A=b !A=b !a=\n !=");
@@ -213,7 +216,7 @@ mod tests {
 
     #[test]
     fn invalid_blocks_are_refused() {
-        for (what, block) in [
+        for (case, block) in [
             ("index 0", &b"\x80"[..]),
             ("an index beyond the table", b"\xbe"),
             ("a late size update", b"\x82\x20"),
@@ -224,7 +227,7 @@ mod tests {
                 b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
             ),
         ] {
-            assert_eq!(decode(&mut Decoder::default(), block), None, "{what}");
+            assert_eq!(decode(&mut Decoder::default(), block), None, "{case}");
         }
     }
 }

@@ -130,9 +130,10 @@ mod tests {
     }
 
     #[test]
-    fn common_fields_take_one_byte_until_the_table_is_limited() {
+    fn common_fields_are_indexed_until_table_is_limited() {
         for first in [COMMON, [COMMON[1], COMMON[0]]] {
-            let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
+            let mut encoder = Encoder::default();
+            let mut decoder = Decoder::default();
             let literal = round_trip(&mut encoder, &mut decoder, &first);
             encoder.limit_table(1 << 16);
             assert_eq!(round_trip(&mut encoder, &mut decoder, &COMMON), 2);
@@ -144,7 +145,8 @@ mod tests {
 
     #[test]
     fn values_of_any_length_are_encoded() {
-        let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
+        let mut encoder = Encoder::default();
+        let mut decoder = Decoder::default();
         for length in [0, 126, 127, 128, 254, 255, 20_000] {
             round_trip(&mut encoder, &mut decoder, &[(b"x", &vec![b'v'; length])]);
         }

@@ -29,9 +29,12 @@ static TABLE: Table = {
         symbols: [0; LENGTHS.len()],
         ranges: [(0, 0, 0); MAX_LENGTH + 1],
     };
-    let (mut length, mut code, mut position) = (MIN_LENGTH, 0, 0);
+    let mut length = MIN_LENGTH;
+    let mut code = 0;
+    let mut position = 0;
     while length <= MAX_LENGTH {
-        let (first_code, first_position) = (code, position);
+        let first_code = code;
+        let first_position = position;
         let mut symbol = 0;
         while symbol < LENGTHS.len() {
             if LENGTHS[symbol] as usize == length {
@@ -51,7 +54,8 @@ static TABLE: Table = {
 /// Appends the decoded string. `None` if it holds the end-of-string symbol, or its padding is invalid.
 pub(super) fn decode(encoded: &[u8], decoded: &mut Vec<u8>) -> Option<()> {
     // The lowest `count` bits are not decoded yet.
-    let (mut bits, mut count) = (0_u64, 0);
+    let mut bits = 0_u64;
+    let mut count = 0;
     for &byte in encoded {
         bits = bits << 8 | u64::from(byte);
         count += 8;
@@ -84,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn the_examples_of_the_rfc_are_decoded() {
+    fn rfc_examples_are_decoded() {
         let host = b"\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
         assert_eq!(decoded(host).unwrap(), b"www.example.com");
         assert_eq!(decoded(b"\xa8\xeb\x10\x64\x9c\xbf").unwrap(), b"no-cache");
@@ -95,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_ends_are_refused() {
+    fn invalid_padding_is_refused() {
         // "0" with padding of zeros, a whole byte of padding, and the end-of-string symbol.
         for invalid in [&b"\x00"[..], b"\x07\xff", b"\xff\xff\xff\xff"] {
             assert_eq!(decoded(invalid), None, "{invalid:02x?}");

@@ -20,7 +20,7 @@ pub fn value(tag: u8, content: &[u8]) -> Vec<u8> {
 }
 
 /// The content of the first value, and where it ends.
-fn first(bytes: &[u8]) -> (&[u8], usize) {
+fn read_first_value(bytes: &[u8]) -> (&[u8], usize) {
     let (start, length) = match bytes[1] {
         0x82 => (4, usize::from(u16::from_be_bytes([bytes[2], bytes[3]]))),
         0x81 => (3, usize::from(bytes[2])),
@@ -31,11 +31,11 @@ fn first(bytes: &[u8]) -> (&[u8], usize) {
 
 /// The signed parts of a certificate: version, serial number, algorithm, issuer, validity, subject, key and extensions.
 pub fn parts(certificate: &[u8]) -> Vec<Vec<u8>> {
-    let (outer, _) = first(certificate);
-    let (mut rest, _) = first(outer);
+    let (outer, _) = read_first_value(certificate);
+    let (mut rest, _) = read_first_value(outer);
     let mut parts = Vec::new();
     while !rest.is_empty() {
-        let (part, after) = rest.split_at(first(rest).1);
+        let (part, after) = rest.split_at(read_first_value(rest).1);
         parts.push(part.to_vec());
         rest = after;
     }
