@@ -8,5 +8,6 @@ pub(crate) mod force_new_cluster;
 pub(crate) mod lag;
 pub(crate) mod membership;
 pub(crate) mod migration;
+pub(crate) mod systemd;
 pub(crate) mod takeover;
 pub(crate) mod upgrade;

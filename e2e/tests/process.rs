@@ -9,4 +9,5 @@ pub(crate) mod listen;
 pub(crate) mod log_outputs;
 pub(crate) mod logs;
 pub(crate) mod metrics;
+pub(crate) mod metrics_page;
 pub(crate) mod tracing;

@@ -1,10 +1,14 @@
-//! Examples in `docs/`: the CRD accepts the clusters, helm accepts the commands, the operator knows the annotations,
-//! and links resolve.
+//! Examples in `docs/`: the CRD accepts the clusters, helm accepts the commands, and the operator knows the
+//! annotations.
 
-use std::{collections::BTreeSet, fs};
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+};
 
 use e2e::{
-    pages::{PAGES, command, commands, page},
+    pages::{PAGES, blocks, command, commands, page},
     root,
 };
 use serde_json::{Value, json};
@@ -14,12 +18,14 @@ use super::{CLUSTER, documents, fields, file, only, render, try_render, used};
 /// Fields that Kubernetes documents, or that examples show elsewhere. Examples need not cover these.
 const FOREIGN: [&str; 4] = ["/*", "/resources/", "/restore/s3/", "/restore/to/"];
 
-/// Commands that no story runs, and why.
-const EXCUSED: [(&str, &str); 30] = [
+/// Commands that no test takes from its page, each with the reason.
+const EXCUSED: &[(&str, &str)] = &[
     (
         "cargo install --locked --git URL cairn",
         "it compiles for half an hour",
     ),
+    ("cairn completion bash", "it only prints a script"),
+    ("sudo systemctl enable --now cairn", "tests have no systemd"),
     ("cairn backup", NAMED),
     ("cairn backup list", NAMED),
     ("cairn backup run", NAMED),
@@ -33,16 +39,7 @@ const EXCUSED: [(&str, &str); 30] = [
         "cairn snapshot restore db.snapshot --data-dir NEW-DIRECTORY",
         "`takeover` runs it",
     ),
-    ("cairn check", NAMED),
     ("cairn snapshot", NAMED),
-    ("cairn gateway start", NAMED),
-    ("cairn grpc-proxy start", NAMED),
-    ("cairn check --data-dir DIRECTORY", "`damage` runs it"),
-    (
-        "cairn export --data-dir DIRECTORY NEW-DIRECTORY",
-        "`downgrade` runs it",
-    ),
-    ("etcdutl snapshot restore", NAMED),
     ("helm test", NAMED),
     ("helm uninstall", NAMED),
     ("helm upgrade", NAMED),
@@ -61,11 +58,6 @@ const EXCUSED: [(&str, &str); 30] = [
     ("etcdctl member update", NAMED),
     ("etcdctl snapshot save", NAMED),
     (
-        "etcdctl get put del txn watch lease compaction defrag alarm member endpoint move-leader lock elect \
-         snapshot user role auth downgrade",
-        NAMED,
-    ),
-    (
         "kubectl -n prod annotate etcd db --overwrite cairn.dev/recover-quorum=\
          '{\"from\":\"db-0\",\"discard\":[\"db-1\",\"db-2\"],\"acceptSplitRisk\":\"db\"}'",
         "members that may still run: `recover` of the operator's model has some",
@@ -77,37 +69,35 @@ const NAMED: &str = "only the name of a command, not a complete command line";
 const SHUT_OUT: &str =
     "`certificates::tls` of the operator's model has members that refuse the operator";
 
-/// The code blocks of a page in one language.
-fn blocks(page: &str, language: &str) -> Vec<String> {
-    let start = format!("```{language}\n");
-    let blocks = page.split(&start).skip(1);
-    blocks
-        .map(|block| block.split("```").next().unwrap().to_owned())
+/// The EtcdCluster specs on a page. A block without another kind is a fragment of such a spec.
+fn specs(path: &str) -> Vec<Value> {
+    blocks(&page(path), "yaml")
+        .into_iter()
+        .flat_map(documents)
+        .filter(|document| {
+            document["kind"]
+                .as_str()
+                .is_none_or(|kind| kind == "EtcdCluster")
+        })
+        .map(|cluster| cluster["spec"].clone())
         .collect()
 }
 
-/// The EtcdCluster specs on a page. A block without another kind is a fragment of such a spec.
-fn specs(path: &str) -> Vec<Value> {
-    let blocks = blocks(&page(path), "yaml");
-    let documents = blocks.iter().flat_map(|block| documents(block));
-    let clusters = documents.filter(|document| {
-        let kind = document["kind"].as_str();
-        kind.is_none_or(|kind| kind == "EtcdCluster")
-    });
-    clusters.map(|cluster| cluster["spec"].clone()).collect()
-}
-
 #[test]
-fn examples_are_clusters_and_show_every_field() {
+fn examples_are_valid_and_cover_every_field() {
     let crd = file("crds/yaml/etcdclusters.yaml");
-    let schema = crd.pointer("/spec/versions/0/schema/openAPIV3Schema/properties/spec");
-    let (schema, mut known, mut shown) = (schema.unwrap(), BTreeSet::new(), BTreeSet::new());
+    let schema = crd
+        .pointer("/spec/versions/0/schema/openAPIV3Schema/properties/spec")
+        .unwrap();
+    let mut known = BTreeSet::new();
     fields(schema, "", &mut known);
     known.retain(|field| !FOREIGN.iter().any(|part| field.contains(part)));
-    // Pages name older forms of a field in a sentence, and show the newer one.
+    // Pages name these alternative forms in a sentence, and show the preferred ones.
     known.retain(|field| {
         !field.ends_with("/soakSeconds") && !field.starts_with("/tls/client/secretRef")
     });
+
+    let mut shown = BTreeSet::new();
     let folder = tempfile::tempdir().unwrap();
     let values = folder.path().join("values.yaml");
     for path in PAGES {
@@ -120,76 +110,101 @@ fn examples_are_clusters_and_show_every_field() {
             used(schema, &spec, "", &mut shown);
         }
     }
+
     let missing: Vec<_> = known.difference(&shown).collect();
     assert!(missing.is_empty(), "no example shows {missing:?}");
 }
 
 #[test]
-fn helm_takes_the_commands() {
+fn helm_renders_documented_commands() {
     let mut tried = 0;
     for path in PAGES {
         let page = page(path).replace("\\\n", " ");
         for line in page.lines() {
             let command = line.trim().trim_start_matches('`').split('`').next();
             let words: Vec<&str> = command.unwrap().split_whitespace().collect();
-            let ["helm", "install" | "upgrade", _, chart, more @ ..] = words.as_slice() else {
+            let ["helm", "install" | "upgrade", _, chart, flags @ ..] = words.as_slice() else {
                 continue;
             };
-            let set = |pair: &[&str]| (pair[0] == "--set").then(|| pair[1].to_owned());
-            let sets = more.windows(2).filter_map(set);
-            let sets: Vec<String> = sets.flat_map(|set| ["--set".to_owned(), set]).collect();
-            let sets: Vec<&str> = sets.iter().map(String::as_str).collect();
-            assert!(!render(chart, &sets).is_empty(), "{path}: {line}");
+            let set_flags: Vec<&str> = flags
+                .windows(2)
+                .filter(|pair| pair[0] == "--set")
+                .flatten()
+                .copied()
+                .collect();
+            assert!(!render(chart, &set_flags).is_empty(), "{path}: {line}");
             tried += 1;
         }
     }
     assert!(tried >= 4, "{tried}");
 }
 
-/// The pages and search words of the `typed` calls in a source file of the stories.
-fn typed(source: &str) -> Vec<(&str, &str)> {
-    let calls = source.split("typed(").skip(1);
-    let pairs = calls.filter_map(|call| {
-        let mut quoted = call.trim_start().strip_prefix('"')?.split('"');
-        let (page, comma, words) = (quoted.next()?, quoted.next()?, quoted.next()?);
-        (comma.trim() == ",").then_some((page, words))
-    });
-    pairs.collect()
+/// The page and the search words of each call such as `typed("page.md", "words")` in the source of a test. Calls of
+/// `yaml` look up no command.
+fn command_lookups(source: &str) -> Vec<(&str, &str)> {
+    source
+        .match_indices('(')
+        .filter(|(index, _)| !source[..*index].ends_with("yaml"))
+        .filter_map(|(index, _)| {
+            let arguments = source[index + 1..].trim_start();
+            let (page, rest) = arguments.strip_prefix('"')?.split_once('"')?;
+            let rest = rest.strip_prefix(',')?.trim_start();
+            let (words, _) = rest.strip_prefix('"')?.split_once('"')?;
+            page.ends_with(".md").then_some((page, words))
+        })
+        .collect()
 }
 
-/// A wrong command is only noticed when it runs on a real Kubernetes.
+/// The Rust files in a folder and its subfolders.
+fn sources(folder: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            found.extend(sources(&path));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            found.push(path);
+        }
+    }
+    found
+}
+
+/// A wrong command is only noticed when it runs.
 #[test]
-fn commands_are_run_by_the_stories() {
-    let mut run = BTreeSet::new();
-    let stories = fs::read_dir(root().join("e2e/tests/kubernetes/operator")).unwrap();
-    let stories = stories.map(|file| file.unwrap().path());
-    let beside = ["backups", "key_commands", "snapshot_files"]
-        .map(|name| root().join(format!("e2e/tests/{name}.rs")));
-    for file in stories.chain(beside) {
-        let story = fs::read_to_string(file).unwrap();
-        let typed = typed(&story).into_iter();
-        run.extend(typed.map(|(page, words)| command(page, words)));
+fn each_documented_command_is_run_or_excused() {
+    let mut tested = BTreeSet::new();
+    for file in sources(&root().join("e2e/tests")) {
+        let source = fs::read_to_string(file).unwrap();
+        let calls = command_lookups(&source)
+            .into_iter()
+            .filter(|(page, _)| PAGES.contains(page));
+        tested.extend(calls.map(|(page, words)| command(page, words)));
     }
-    let shown = PAGES.iter().flat_map(|path| commands(&page(path)));
-    let (made, shown): (BTreeSet<String>, BTreeSet<String>) =
-        shown.partition(|command| command.starts_with("make "));
-    let targets = page("Makefile");
-    for command in made {
+
+    let (make_commands, other_commands): (BTreeSet<String>, BTreeSet<String>) = PAGES
+        .iter()
+        .flat_map(|path| commands(&page(path)))
+        .partition(|command| command.starts_with("make "));
+
+    let makefile = page("Makefile");
+    for command in make_commands {
         let target = command.split(' ').nth(1).unwrap();
-        assert!(targets.contains(&format!("\n{target}:")), "{command}");
+        assert!(makefile.contains(&format!("\n{target}:")), "{command}");
     }
-    let excused = EXCUSED.map(|(command, _)| command.to_owned());
-    let excused = BTreeSet::from(excused);
-    let missing: Vec<_> = shown.difference(&run).collect();
-    let excused: Vec<_> = excused.iter().collect();
+
+    let untested: BTreeSet<&str> = other_commands
+        .difference(&tested)
+        .map(String::as_str)
+        .collect();
+    let excused: BTreeSet<&str> = EXCUSED.iter().map(|(command, _)| *command).collect();
     assert_eq!(
-        missing, excused,
-        "left: commands that no story in e2e/tests/kubernetes/operator runs by `typed`; right: those that need not be run"
+        untested, excused,
+        "left: commands that no test takes from its page; right: those that need not be run"
     );
 }
 
 #[test]
-fn commands_are_found_wherever_a_page_has_them() {
+fn commands_are_extracted_from_blocks_and_prose() {
     let page = "Text with `kubectl get pods`, `spec.size` and `helm`.
 
     helm install a \\
@@ -219,54 +234,31 @@ kubectl: no command
         "kubectl get pods",
     ];
     assert_eq!(commands(page), expected);
-    let source = r#"self.typed("a", "b"); fn typed(&self) {} self.try_typed(
-        "c",
+
+    let source = r#"self.typed("a.md", "b"); fn typed(&self) {} self.try_typed(
+        "c.md",
         "d e",
-    ); self.typed("f", g)"#;
-    assert_eq!(typed(source), [("a", "b"), ("c", "d e")]);
+    ); self.typed("f.md", g); pages::yaml("h.md", "i"); other("j", "k")"#;
+    assert_eq!(command_lookups(source), [("a.md", "b"), ("c.md", "d e")]);
 }
 
 #[test]
-fn annotations_and_links_are_there() {
-    let names = page("operator/src/names.rs") + &page("crds/src/manifests.rs");
-    let known = |word: &str| names.contains(&format!("\"cairn.dev/{word}\""));
+fn documented_annotations_exist() {
+    let sources: String = ["operator", "crds/src"]
+        .iter()
+        .flat_map(|folder| sources(&root().join(folder)))
+        .filter(|file| file.ends_with("names.rs") || file.ends_with("manifests.rs"))
+        .map(|file| fs::read_to_string(file).unwrap())
+        .collect();
+
     for path in PAGES {
-        let page_text = page(path);
-        let words = page_text.split("cairn.dev/").skip(1);
-        for word in words {
-            let end = word.find(|c: char| !c.is_ascii_lowercase() && c != '-');
+        for rest in page(path).split("cairn.dev/").skip(1) {
+            let end = rest.find(|c: char| !c.is_ascii_lowercase() && c != '-');
             // A trailing dash removes an annotation.
-            let word = word[..end.unwrap_or(word.len())].trim_end_matches('-');
-            // The API's version.
-            assert!(known(word) || word == "v", "{path}: cairn.dev/{word}");
-        }
-        let folder = root().join(path);
-        let folder = folder.parent().unwrap();
-        for link in page_text.split("](").skip(1) {
-            let link = link.split(')').next().unwrap();
-            if link.starts_with("http") {
-                continue;
-            }
-            let (file, heading) = link.split_once('#').unwrap_or((link, ""));
-            let target = match file {
-                "" => root().join(path),
-                file => folder.join(file),
-            };
-            let text = fs::read_to_string(&target);
-            let text = text.unwrap_or_else(|error| panic!("{path}: {link}: {error}"));
-            let headings = text.lines().filter(|line| line.starts_with('#'));
-            let mut anchors = headings.map(anchor);
-            let leads = heading.is_empty() || anchors.any(|anchor| anchor == heading);
-            assert!(leads, "{path}: {link}");
+            let name = rest[..end.unwrap_or(rest.len())].trim_end_matches('-');
+            let is_api_version = name == "v";
+            let is_defined = sources.contains(&format!("\"cairn.dev/{name}\""));
+            assert!(is_defined || is_api_version, "{path}: cairn.dev/{name}");
         }
     }
-}
-
-/// The link anchor of a heading.
-fn anchor(heading: &str) -> String {
-    let words = heading.trim_start_matches('#').trim().to_lowercase();
-    let plain = words
-        .chars()
-        .filter(|c| c.is_alphanumeric() || " -_".contains(*c));
-    plain.collect::<String>().replace(' ', "-")
 }

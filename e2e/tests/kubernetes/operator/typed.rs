@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::symlink};
 use e2e::{k8s::Output, pages, root};
 use tempfile::TempDir;
 
-use crate::kubernetes::operator::{NS, Story, load::show};
+use crate::kubernetes::operator::{NS, Story, load::write_secret_files};
 
 /// The working directory for the commands, with the parts of a clone that they need.
 pub fn desk() -> TempDir {
@@ -15,10 +15,10 @@ pub fn desk() -> TempDir {
 }
 
 impl Story {
-    /// Runs the command of a page that contains `words`, which must succeed. Returns its output. `own` lists the
-    /// placeholders that users replace, each with its replacement.
-    pub fn typed(&self, page: &str, words: &str, own: &[(&str, &str)]) -> String {
-        let output = self.try_typed(page, words, own);
+    /// Runs the command of a page that contains `words`, which must succeed. Returns its output. `replacements`
+    /// lists the placeholders that users replace, each with its value.
+    pub fn typed(&self, page: &str, words: &str, replacements: &[(&str, &str)]) -> String {
+        let output = self.try_typed(page, words, replacements);
         assert!(
             output.ok,
             "{page}: {words}: {}{}",
@@ -28,9 +28,9 @@ impl Story {
     }
 
     /// The same for a command that may fail.
-    pub fn try_typed(&self, page: &str, words: &str, own: &[(&str, &str)]) -> Output {
-        let command = with_own(&pages::command(page, words), own);
-        let users = if command.starts_with("etcdctl") && !command.contains("--endpoints") {
+    pub fn try_typed(&self, page: &str, words: &str, replacements: &[(&str, &str)]) -> Output {
+        let command = fill_placeholders(&pages::command(page, words), replacements);
+        let exports = if command.starts_with("etcdctl") && !command.contains("--endpoints") {
             self.environment()
         } else {
             String::new()
@@ -38,7 +38,7 @@ impl Story {
         let desk = self.desk.path().display();
         // Stop the command's background process when the command ends.
         let script =
-            format!("cd {desk}; {users}\n{command}\nended=$?; kill $! 2> /dev/null; exit $ended");
+            format!("cd {desk}; {exports}\n{command}\nended=$?; kill $! 2> /dev/null; exit $ended");
         self.k8s.script(&script).unwrap()
     }
 
@@ -50,7 +50,7 @@ impl Story {
         };
         let files = self.desk.path().join("etcd");
         fs::create_dir_all(&files).unwrap();
-        show(&secret, &files);
+        write_secret_files(&secret, &files);
         format!(
             "export ETCDCTL_ENDPOINTS=https://{service} ETCDCTL_CACERT=etcd/ca.crt \
              ETCDCTL_CERT=etcd/tls.crt ETCDCTL_KEY=etcd/tls.key"
@@ -59,19 +59,26 @@ impl Story {
 }
 
 /// Replaces all placeholders in one pass, because a replacement may itself be a placeholder.
-fn with_own(command: &str, own: &[(&str, &str)]) -> String {
-    let (mut rest, mut result) = (command, String::new());
-    for (word, _) in own {
-        assert!(command.contains(word), "no {word:?} in: {command}");
+fn fill_placeholders(command: &str, replacements: &[(&str, &str)]) -> String {
+    for (placeholder, _) in replacements {
+        assert!(
+            command.contains(placeholder),
+            "no {placeholder:?} in: {command}"
+        );
     }
+
+    let mut filled = String::new();
+    let mut rest = command;
     while !rest.is_empty() {
-        let found = own.iter().find(|(word, _)| rest.starts_with(word));
-        let (put, behind) = match found {
-            Some((word, now)) => (*now, &rest[word.len()..]),
+        let matching = replacements
+            .iter()
+            .find(|(placeholder, _)| rest.starts_with(placeholder));
+        let (text, remainder) = match matching {
+            Some((placeholder, value)) => (*value, &rest[placeholder.len()..]),
             None => rest.split_at(rest.ceil_char_boundary(1)),
         };
-        result.push_str(put);
-        rest = behind;
+        filled.push_str(text);
+        rest = remainder;
     }
-    result
+    filled
 }

@@ -1,0 +1,161 @@
+//! Runs the commands of `docs/server/systemd.md`. Loopback addresses and folders stand in for the machines, and the
+//! `ExecStart` of the package's unit for systemd.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
+
+use e2e::{Process, free_port, pages, programs, tool};
+use tempfile::TempDir;
+
+const PAGE: &str = "docs/server/systemd.md";
+const UNIT: &str = "server/debian/cairn.service";
+/// A change of members is refused while a learner catches up, and shortly after a start or an election.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The page's shell block that contains `words`.
+fn block(words: &str) -> String {
+    pages::block(PAGE, "sh", words)
+}
+
+/// The administrator's machine and those of the members.
+struct Machines {
+    /// The running services, by member name. They are dropped before their folder.
+    services: BTreeMap<String, Process>,
+    folder: TempDir,
+    client_port: u16,
+    peer_port: u16,
+}
+
+impl Machines {
+    fn new() -> Self {
+        Self {
+            services: BTreeMap::new(),
+            folder: tempfile::tempdir().unwrap(),
+            client_port: free_port(),
+            peer_port: free_port(),
+        }
+    }
+
+    /// Replaces the page's addresses and system folders. The folders are those of the member `$name`.
+    fn localize(&self, text: &str) -> String {
+        let machine = format!("{}/machines/$name", self.folder.path().display());
+        text.replace("10.0.0.", "127.0.1.")
+            .replace(":2380", ":PEER_PORT")
+            .replace(":2379", &format!(":{}", self.client_port))
+            .replace("PEER_PORT", &self.peer_port.to_string())
+            .replace("/etc/cairn", &format!("{machine}/etc"))
+            .replace("/var/lib/cairn", &format!("{machine}/data"))
+            // Members check the source address of a peer against its certificate, and on loopback it is this one.
+            .replace("subjectAltName=", "subjectAltName=IP:127.0.0.1,")
+    }
+
+    /// Runs a script with the page's `ETCDCTL_` variables until it succeeds. Returns its output.
+    fn run(&self, script: &str) -> String {
+        let script = self.localize(&(block("export ETCDCTL_") + script));
+        let etcdctl = tool("etcdctl");
+        let tools = etcdctl.parent().unwrap().display();
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-ec", &script])
+            .current_dir(&self.folder)
+            .env_clear()
+            .env(
+                "PATH",
+                format!("{}:{tools}:/usr/bin:/bin", programs().display()),
+            );
+
+        let began = Instant::now();
+        loop {
+            let output = shell.output().unwrap();
+            if output.status.success() {
+                return String::from_utf8(output.stdout).unwrap();
+            }
+            assert!(began.elapsed() < RETRY_TIMEOUT, "{script}\n{output:?}");
+            thread::sleep(RETRY_INTERVAL);
+        }
+    }
+
+    /// Installs the files of a member and starts its service.
+    fn start_service(&mut self, name: &str) {
+        let commands = block("systemctl enable --now cairn");
+        let (install, _systemctl) = commands.split_once('\n').unwrap();
+        let install = install
+            .replace("sudo install -g cairn", "install")
+            .replace("m1/", "$name/");
+        self.run(&format!("name={name}; mkdir -p /etc/cairn; {install}"));
+
+        let unit = self.localize(&pages::page(UNIT)).replace("$name", name);
+        let arguments: Vec<&str> = unit
+            .lines()
+            .find_map(|line| line.strip_prefix("ExecStart=/usr/bin/cairn "))
+            .unwrap()
+            .split(' ')
+            .collect();
+        let log = self.folder.path().join(format!("{name}.log"));
+        self.services
+            .insert(name.to_owned(), Process::cairn(&log, &arguments, &[]));
+    }
+
+    fn wait_for_services(&mut self) {
+        for service in self.services.values_mut() {
+            service.wait_for("ready to serve client requests");
+        }
+    }
+
+    /// The ID of a member: the first column of its line in `etcdctl member list`.
+    fn member_id(&self, name: &str) -> String {
+        self.run("etcdctl member list")
+            .lines()
+            .find(|line| line.contains(&format!(", {name}, ")))
+            .and_then(|line| line.split(',').next())
+            .unwrap()
+            .to_owned()
+    }
+
+    /// Follows the section "Add a member", with another name and address in place of those of `m4`.
+    fn add_member(&mut self, name: &str, address: &str) {
+        self.run(
+            &block("member add")
+                .replace("m4", name)
+                .replace("10.0.0.4", address),
+        );
+        self.start_service(name);
+        self.wait_for_services();
+        self.run(&block("member promote").replace("ID", &self.member_id(name)));
+    }
+}
+
+#[test]
+fn documented_cluster_starts_grows_and_replaces_member() {
+    let mut machines = Machines::new();
+    machines.run(&block("/CN=root"));
+    let member_script = machines.localize(&block("cairn.yaml"));
+    fs::write(machines.folder.path().join("member.sh"), member_script).unwrap();
+    machines.run(&block("for n in 1 2 3"));
+
+    for name in ["m1", "m2", "m3"] {
+        machines.start_service(name);
+    }
+    machines.wait_for_services();
+    assert!(machines.run(&block("cairn put")).starts_with("OK\n"));
+
+    machines.add_member("m4", "10.0.0.4");
+
+    // Dropping the service kills m3.
+    machines.services.remove("m3");
+    machines.run(&block("member remove").replace("ID", &machines.member_id("m3")));
+    machines.add_member("m5", "10.0.0.5");
+
+    // The last column says whether a member is a learner.
+    let members = machines.run("etcdctl member list");
+    assert_eq!(members.matches(", false\n").count(), 4, "{members}");
+    assert!(!members.contains(", m3, "), "{members}");
+    let value = machines.run("ETCDCTL_ENDPOINTS=https://10.0.0.5:2379 cairn get greeting");
+    assert_eq!(value, "greeting\nhello\n");
+}

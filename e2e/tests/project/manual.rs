@@ -1,0 +1,145 @@
+//! The manual has no dead link, its index lists each page, and the links that released versions print still lead
+//! somewhere.
+
+use std::{collections::BTreeSet, fs, path::Path};
+
+use e2e::{
+    pages::{manual, page},
+    root,
+};
+
+/// Pages outside of `docs` whose links are checked too.
+const OTHER_PAGES: [&str; 6] = [
+    "README.md",
+    "SECURITY.md",
+    "ARCHITECTURE.md",
+    "CONTRIBUTING.md",
+    "charts/cairn-operator/README.md",
+    "charts/cairn-cluster/README.md",
+];
+
+/// Links that released messages, charts and `kubectl cairn explain` print, relative to `docs`.
+const RELEASED_LINKS: &[&str] = &[
+    "alerts.md#etcdbackuplost",
+    "alerts.md#etcdclusterunavailable",
+    "archive.md#buckets",
+    "archive.md#clocks",
+    "backups-kubernetes.md#survive-the-loss-of-a-namespace",
+    "backups-kubernetes.md#undo-a-mistake",
+    "client-limits.md#rules-that-never-match",
+    "clusters.md#adopt-the-volumes-of-a-deleted-cluster",
+    "clusters.md#defragment",
+    "clusters.md#limit-clients",
+    "clusters.md#restart-all-members",
+    "install.md",
+    "quorum.md#a-cluster-from-a-snapshot",
+    "quorum.md#bring-members-back",
+    "quorum.md#when-the-request-is-refused",
+    "tls.md#authentication",
+    "tls.md#enable-or-disable-tls-on-a-running-cluster",
+    "tls.md#rotate-the-cas",
+    "upgrade.md",
+    "users.md#enable-authentication-on-a-running-cluster",
+];
+
+/// The lines of a page outside of its code blocks.
+fn prose_lines(text: &str) -> impl Iterator<Item = &str> {
+    text.split("```").step_by(2).flat_map(str::lines)
+}
+
+/// The targets of a page's links, without those to other sites.
+fn local_links(text: &str) -> Vec<&str> {
+    prose_lines(text)
+        .flat_map(|line| line.split("](").skip(1))
+        .filter_map(|rest| rest.split(')').next())
+        .filter(|link| !link.starts_with("http"))
+        .collect()
+}
+
+/// The anchors of a page's headings, as GitHub derives them. A heading may end with a link.
+fn anchors(text: &str) -> BTreeSet<String> {
+    let to_anchor = |heading: &str| {
+        let (title, _link_target) = heading.split_once("](").unwrap_or((heading, ""));
+        title
+            .trim_start_matches(['#', ' '])
+            .to_lowercase()
+            .replace(|c: char| !c.is_alphanumeric() && !" -_".contains(c), "")
+            .replace(' ', "-")
+    };
+    prose_lines(text)
+        .filter(|line| line.starts_with('#'))
+        .map(to_anchor)
+        .collect()
+}
+
+/// Whether the file and the heading exist that `link` on the page `source` names.
+fn is_alive(source: &Path, link: &str) -> bool {
+    let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+    let target = match file {
+        "" => source.to_owned(),
+        file => source.parent().unwrap().join(file),
+    };
+    if anchor.is_empty() {
+        return target.exists();
+    }
+    fs::read_to_string(target).is_ok_and(|text| anchors(&text).contains(anchor))
+}
+
+#[test]
+fn no_link_or_anchor_is_dead() {
+    let forwarding_pages = RELEASED_LINKS
+        .iter()
+        .filter_map(|link| link.split('#').next());
+    let sources: BTreeSet<_> = manual()
+        .iter()
+        .map(String::as_str)
+        .chain(forwarding_pages)
+        .chain(["README.md"])
+        .map(|path| root().join("docs").join(path))
+        .chain(OTHER_PAGES.map(|path| root().join(path)))
+        .collect();
+
+    let mut dead = Vec::new();
+    for source in sources {
+        let text = fs::read_to_string(&source).unwrap();
+        for link in local_links(&text) {
+            if !is_alive(&source, link) {
+                dead.push(format!("{}: {link}", source.display()));
+            }
+        }
+    }
+    assert!(dead.is_empty(), "{dead:#?}");
+}
+
+#[test]
+fn index_lists_each_page() {
+    let index = page("docs/README.md");
+    let links = local_links(&index);
+    for path in manual() {
+        assert!(
+            links.contains(&path.as_str()),
+            "add {path} to docs/README.md"
+        );
+    }
+}
+
+#[test]
+fn released_links_keep_working() {
+    let index = root().join("docs/README.md");
+    for link in RELEASED_LINKS {
+        assert!(is_alive(&index, link), "docs/{link}");
+    }
+}
+
+/// The chart appends an alert's name to `runbookURL`, which may still name the old page.
+#[test]
+fn old_alerts_page_forwards_each_alert() {
+    let forwarded = anchors(&page("docs/alerts.md"));
+    let runbooks = page("docs/troubleshooting/alerts.md");
+    for alert in runbooks.lines().filter_map(|line| line.strip_prefix("## ")) {
+        assert!(
+            forwarded.contains(&alert.to_lowercase()),
+            "add {alert} to docs/alerts.md"
+        );
+    }
+}
