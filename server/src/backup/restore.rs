@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use ::snapshot::{Founding, FoundingMember, Revisions, Rows, Target};
+use ::snapshot::{InitialCluster, InitialMember, Revisions, Rows, Target};
 use anyhow::{Context, ensure};
 use archive::{Archive, Listing, plan};
 use aws_lc_rs::digest;
@@ -40,7 +40,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 pub(super) enum Output {
     Snapshot(PathBuf),
     Member {
-        founding: Founding,
+        founding: InitialCluster,
         target: Target,
         cluster_uid: Option<String>,
     },
@@ -64,13 +64,13 @@ impl Output {
                     initial_cluster.contains_key(name),
                     "--initial-cluster has no member {name:?}: give --name as it stands there"
                 );
-                let members = initial_cluster.iter().map(|(name, urls)| FoundingMember {
+                let members = initial_cluster.iter().map(|(name, urls)| InitialMember {
                     name: name.clone(),
                     peer_urls: urls.iter().cloned().collect(),
                 });
                 Ok(Self::Member {
                     cluster_uid: cluster_uid.clone(),
-                    founding: Founding {
+                    founding: InitialCluster {
                         name: name.clone(),
                         members: members.collect(),
                         token: token.clone(),

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{anyhow, ensure};
 use config::{Config, SnapshotRestore};
-use snapshot::{Founding, FoundingMember, Revisions, Rows, Snapshot, Target};
+use snapshot::{InitialCluster, InitialMember, Revisions, Rows, Snapshot, Target};
 use state::{BucketSink, CopyError};
 use tokio::{select, task::spawn_blocking};
 
@@ -80,7 +80,7 @@ pub(super) async fn restore(file: &Path, wanted: SnapshotRestore) -> Result<(), 
 }
 
 /// The members of the new cluster, validated as in a server's bootstrap.
-async fn initial_members(member: &Config) -> anyhow::Result<Founding> {
+async fn initial_members(member: &Config) -> anyhow::Result<InitialCluster> {
     const ADVICE: &str =
         "give --name and --initial-advertise-peer-urls as --initial-cluster has them";
     let with_advice = |error: config::Error| anyhow!("{error}: {ADVICE}");
@@ -92,11 +92,11 @@ async fn initial_members(member: &Config) -> anyhow::Result<Founding> {
         ensure!(listed.is_some() && listed == advertised, with_advice(error));
     }
     let members = member.initial_cluster.iter();
-    let members = members.map(|(name, urls)| FoundingMember {
+    let members = members.map(|(name, urls)| InitialMember {
         name: name.clone(),
         peer_urls: urls.iter().cloned().collect(),
     });
-    Ok(Founding {
+    Ok(InitialCluster {
         name: member.name.clone(),
         members: members.collect(),
         token: member.cluster_token.clone(),

@@ -36,7 +36,7 @@ impl<S: Read> Rows for State<'_, S> {
 /// # Errors
 /// Errors of the state, and rows that such a file cannot hold.
 pub fn plan<R: Rows>(rows: &R) -> io::Result<Plan> {
-    let mut sink = Planning::begin();
+    let mut sink = DatabasePlanner::begin();
     rows.copy_to(&mut sink).map_err(io::Error::other)?;
     sink.finish()
 }
@@ -47,9 +47,9 @@ pub fn plan<R: Rows>(rows: &R) -> io::Result<Plan> {
 /// # Errors
 /// See [`plan`].
 pub fn plan_by_size<S: Read>(view: &View<S>) -> io::Result<Plan> {
-    let mut sink = Planning {
+    let mut sink = DatabasePlanner {
         version_bytes: Some(view.max_version_bytes().map_err(io::Error::other)?),
-        ..Planning::begin()
+        ..DatabasePlanner::begin()
     };
     state::export(view.snapshot(), &mut sink).map_err(io::Error::other)?;
     sink.finish()
@@ -65,13 +65,13 @@ pub fn write<R: Rows>(rows: &R, plan: Plan, file: impl Write) -> io::Result<()> 
     sink.finish()
 }
 
-pub(crate) struct Planning {
+pub(crate) struct DatabasePlanner {
     planner: Planner,
     /// The bytes to reserve for bucket `key`, instead of taking its rows.
     version_bytes: Option<u64>,
 }
 
-impl Planning {
+impl DatabasePlanner {
     pub fn begin() -> Self {
         Self {
             planner: Planner::new(),
@@ -88,7 +88,7 @@ impl Planning {
     }
 }
 
-impl BucketSink for Planning {
+impl BucketSink for DatabasePlanner {
     type Error = bolt::Error;
 
     fn bucket(&mut self, name: &str) -> Result<(), bolt::Error> {

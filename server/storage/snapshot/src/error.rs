@@ -7,7 +7,7 @@ use std::{io, path::PathBuf};
 pub enum Error {
     /// The member list of the new cluster is inconsistent.
     #[error("{0}")]
-    Founding(String),
+    InitialCluster(String),
     /// The target already holds data.
     #[error("{what} {path:?} {problem}")]
     Occupied {

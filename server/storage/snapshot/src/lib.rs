@@ -1,13 +1,13 @@
-//! Snapshot files: reads and checks them, and creates the data directories of a new cluster.
+//! etcd's snapshot files: writes them from a state, checks them, and restores data directories from them.
 //!
-//! Owns: what a restore does, by the rules of `etcdutl snapshot restore`: new IDs, the members, a log that begins with
-//! the snapshot, and a directory that appears atomically. Also the conversion between rows and database files, which
-//! snapshots, exports and backups share ([`plan`], [`write`], [`Snapshot`]).
+//! Owns: the snapshot file, which is a bbolt database with a SHA-256 ([`Snapshot`], [`Status`]); the conversion of rows
+//! into such a file ([`plan`], [`write`]); and the restore by the rules of `etcdutl snapshot restore`: new IDs, the
+//! members, a log that begins with the snapshot, and a directory that appears atomically.
 //!
 //! Must never know: flags, sockets, engines, async runtimes, where a snapshot comes from.
 //!
-//! Start reading in [`restore`], then `snapshot.rs` (the file that is read) and `target.rs` (the directory that is
-//! created). `status.rs` counts and hashes the content of a snapshot.
+//! Start reading in `snapshot.rs` (reads and checks a file) and `database.rs` (writes one), then [`restore`] and
+//! `target.rs` (creates the data directory). `status.rs` counts and hashes the content of a snapshot.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -36,11 +36,11 @@ const TERM: u64 = 1;
 /// The new cluster that starts from a snapshot: its members, and which of them this data is for. Give all members the
 /// same list and token, or they will not recognize each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Founding {
+pub struct InitialCluster {
     /// The name of the member whose data directory is made.
     pub name: String,
     /// All members.
-    pub members: Vec<FoundingMember>,
+    pub members: Vec<InitialMember>,
     /// The cluster token, from which IDs are derived together with the peer URLs. With a different token, the new
     /// cluster rejects members of the old one.
     pub token: String,
@@ -48,7 +48,7 @@ pub struct Founding {
 
 /// A member of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FoundingMember {
+pub struct InitialMember {
     /// Its name.
     pub name: String,
     /// Where other members reach it.
@@ -97,16 +97,16 @@ pub struct Restored {
 /// What is wrong and what to do. The target is unchanged.
 pub fn restore(
     database: &Path,
-    founding: &Founding,
+    cluster: &InitialCluster,
     revisions: &Revisions,
     target: &Target,
 ) -> Result<Restored, Error> {
     // The quick checks come first.
-    founding.check()?;
+    cluster.check()?;
     target.check()?;
     let snapshot = Snapshot::open(database)?;
     snapshot.verify()?;
-    restore_rows(&snapshot, founding, revisions, target)
+    restore_rows(&snapshot, cluster, revisions, target)
 }
 
 /// Does the same with any state, which must not change meanwhile: it is read twice.
@@ -115,18 +115,19 @@ pub fn restore(
 /// As [`restore`].
 pub fn restore_rows<R: Rows>(
     rows: &R,
-    founding: &Founding,
+    cluster: &InitialCluster,
     revisions: &Revisions,
     target: &Target,
 ) -> Result<Restored, Error> {
-    let (own, members) = founding.check()?;
+    let (local_id, members) = cluster.check()?;
     target.check()?;
+
     let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
     let metadata = Metadata {
-        node_id: own,
+        node_id: local_id,
         cluster_id: ids::cluster_id(&ids),
     };
-    let refound = NewCluster {
+    let new_cluster = NewCluster {
         applied: Applied {
             // As if the log had one entry for each member, as that of any new cluster.
             index: ids.len() as u64,
@@ -136,7 +137,8 @@ pub fn restore_rows<R: Rows>(
         bump: revisions.bump,
         mark_compacted: revisions.mark_compacted,
     };
-    let revision = Draft::begin(target)?.write_and_install(rows, &refound, metadata)?;
+
+    let revision = Draft::begin(target)?.write_and_install(rows, &new_cluster, metadata)?;
     Ok(Restored {
         member_id: metadata.node_id,
         cluster_id: metadata.cluster_id,
@@ -144,22 +146,23 @@ pub fn restore_rows<R: Rows>(
     })
 }
 
-impl Founding {
+impl InitialCluster {
     /// Validates the member list. Returns the ID of the member that the data is for, and all members.
     fn check(&self) -> Result<(u64, Members), Error> {
-        let refused = |problem: String| Err(Error::Founding(problem));
-        let mut own = None;
+        let invalid = |problem: String| Err(Error::InitialCluster(problem));
+
+        let mut local_id = None;
         let mut members = Vec::new();
-        for FoundingMember { name, peer_urls } in &self.members {
+        for InitialMember { name, peer_urls } in &self.members {
             let mut peer_urls = peer_urls.clone();
             peer_urls.sort_unstable();
             peer_urls.dedup();
             if peer_urls.is_empty() {
-                return refused(format!("member {name:?} has no peer URL"));
+                return invalid(format!("member {name:?} has no peer URL"));
             }
             let id = ids::member_id(&peer_urls, &self.token, None);
-            if *name == self.name && own.replace(id).is_some() {
-                return refused(format!("two members are called {name:?}"));
+            if *name == self.name && local_id.replace(id).is_some() {
+                return invalid(format!("two members are called {name:?}"));
             }
             members.push(Member {
                 id,
@@ -168,20 +171,23 @@ impl Founding {
                 ..Member::default()
             });
         }
-        let Some(own) = own else {
-            let names = self.members.iter().map(|member| &member.name[..]);
-            let names: Vec<&str> = names.collect();
-            return refused(format!(
+
+        let Some(local_id) = local_id else {
+            let names: Vec<&str> = self.members.iter().map(|member| &member.name[..]).collect();
+            return invalid(format!(
                 "couldn't find local member {:?} in the initial cluster configuration, which has {}",
                 self.name,
                 names.join(", ")
             ));
         };
+
         let mut pairs: Vec<String> = members
             .iter()
             .flat_map(|member| {
-                let urls = member.peer_urls.iter();
-                urls.map(|url| format!("{}={url}", member.name))
+                member
+                    .peer_urls
+                    .iter()
+                    .map(|url| format!("{}={url}", member.name))
             })
             .collect();
         pairs.sort_unstable();
@@ -190,13 +196,13 @@ impl Founding {
             .flat_map(|member| &member.peer_urls)
             .collect();
         urls.sort_unstable();
-        if let Some(twice) = urls.windows(2).find(|pair| pair[0] == pair[1]) {
-            return refused(format!(
+        if let Some(duplicate) = urls.windows(2).find(|pair| pair[0] == pair[1]) {
+            return invalid(format!(
                 "initial cluster {} has duplicate url: give {} to one member only",
                 pairs.join(","),
-                twice[0]
+                duplicate[0]
             ));
         }
-        Ok((own, members.into_iter().collect()))
+        Ok((local_id, members.into_iter().collect()))
     }
 }

@@ -42,17 +42,19 @@ impl Snapshot {
     /// Why the file is not a snapshot, and what to do.
     pub fn open(path: &Path) -> Result<Self, Error> {
         let file = File::open(path).map_err(Error::disk("open", path))?;
-        let refused = |problem: String| Error::Snapshot {
+        let unusable = |problem: String| Error::Snapshot {
             path: path.to_owned(),
             problem,
         };
-        let found = file.metadata().map_err(Error::disk("read", path))?;
-        if !found.is_file() {
-            return Err(refused("is no file: name the snapshot itself".to_owned()));
+
+        let metadata = file.metadata().map_err(Error::disk("read", path))?;
+        if !metadata.is_file() {
+            return Err(unusable("is no file: name the snapshot itself".to_owned()));
         }
+
         match file.try_lock_shared() {
             Err(std::fs::TryLockError::WouldBlock) => {
-                return Err(refused(
+                return Err(unusable(
                     "is in use by another process: stop that etcd, or take a snapshot of it with \
                      'cairn snapshot save'"
                         .to_owned(),
@@ -61,16 +63,19 @@ impl Snapshot {
             // Some file systems have no locks.
             Ok(()) | Err(std::fs::TryLockError::Error(_)) => {}
         }
+
         if let Some(program) = decompressor(&file).map_err(Error::disk("read", path))? {
-            return Err(refused(format!(
+            return Err(unusable(format!(
                 "is compressed: decompress it with {program} first"
             )));
         }
-        if found.len() == 0 {
-            return Err(refused("is empty: use another file".to_owned()));
+        if metadata.len() == 0 {
+            return Err(unusable("is empty: use another file".to_owned()));
         }
-        let again = file.try_clone().map_err(Error::disk("open", path))?;
-        let database = Database::open(again).map_err(|error| refused(describe_error(&error)))?;
+
+        let database_file = file.try_clone().map_err(Error::disk("open", path))?;
+        let database =
+            Database::open(database_file).map_err(|error| unusable(describe_error(&error)))?;
         Ok(Self {
             path: path.to_owned(),
             file,
@@ -113,8 +118,9 @@ impl Snapshot {
     /// # Errors
     /// The first inconsistent page, and what to do.
     pub fn check_pages(&self) -> Result<(), Error> {
-        let checked = self.database.check();
-        checked.map_err(|error| self.snapshot_error(describe_error(&error)))
+        self.database
+            .check()
+            .map_err(|error| self.snapshot_error(describe_error(&error)))
     }
 
     /// Checks each row by itself: whether a server could start with it. Returns how many there are.
@@ -122,8 +128,8 @@ impl Snapshot {
     /// # Errors
     /// The first one that is wrong, and what to do.
     pub fn check_rows(&self) -> Result<u64, Error> {
-        let checked = state::check_rows(self);
-        checked.map_err(|error| self.snapshot_error(format!("cannot be restored: {error}")))
+        state::check_rows(self)
+            .map_err(|error| self.snapshot_error(format!("cannot be restored: {error}")))
     }
 
     pub(crate) fn snapshot_error(&self, problem: String) -> Error {
@@ -182,15 +188,15 @@ fn describe_error(error: &bolt::Error) -> String {
 
 /// The program that decompresses the file, if it is compressed.
 fn decompressor(file: &File) -> io::Result<Option<&'static str>> {
-    let mut begin = [0; 8];
-    match file.read_exact_at(&mut begin, 0) {
+    let mut head = [0; 8];
+    match file.read_exact_at(&mut head, 0) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
         read => read?,
     }
-    let known = COMPRESSED
+    Ok(COMPRESSED
         .iter()
-        .find(|(magic, _)| begin.starts_with(magic));
-    Ok(known.map(|(_, program)| *program))
+        .find(|(magic, _)| head.starts_with(magic))
+        .map(|(_, program)| *program))
 }
 
 /// The result of comparing a file with its checksum.
@@ -231,12 +237,12 @@ fn sum(file: &File) -> io::Result<Sum> {
     let end = file.metadata()?.len() - SUM_BYTES;
     let mut context = digest::Context::new(&digest::SHA256);
     let mut chunk = vec![0; SUM_CHUNK];
-    let mut at = 0;
-    while at < end {
-        let n = (end - at).min(SUM_CHUNK as u64) as usize;
-        file.read_exact_at(&mut chunk[..n], at)?;
-        context.update(&chunk[..n]);
-        at += n as u64;
+    let mut offset = 0;
+    while offset < end {
+        let length = (end - offset).min(SUM_CHUNK as u64) as usize;
+        file.read_exact_at(&mut chunk[..length], offset)?;
+        context.update(&chunk[..length]);
+        offset += length as u64;
     }
     let mut expected = vec![0; SUM_BYTES as usize];
     file.read_exact_at(&mut expected, end)?;

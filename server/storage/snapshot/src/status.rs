@@ -43,8 +43,8 @@ impl Snapshot {
             problem: None,
         };
         let damaged = |problem: String| self.snapshot_error(format!("is damaged: {problem}"));
-        let copied = self.copy_to(&mut summary);
-        copied.map_err(|error: CopyError<Infallible>| damaged(error.to_string()))?;
+        self.copy_to(&mut summary)
+            .map_err(|error: CopyError<Infallible>| damaged(error.to_string()))?;
         match summary.problem {
             Some(problem) => Err(damaged(problem)),
             None => Ok(Status {
@@ -60,7 +60,7 @@ impl Snapshot {
 
 /// The only field of a KeyValue that counts here.
 #[derive(Clone, PartialEq, Message)]
-struct WithKey {
+struct KeyOnly {
     #[prost(bytes = "vec", tag = "1")]
     key: Vec<u8>,
 }
@@ -101,14 +101,17 @@ impl BucketSink for Summary {
         self.hash = crc32c::crc32c_append(self.hash, key);
         self.hash = crc32c::crc32c_append(self.hash, value);
         match self.bucket {
-            Bucket::Key => match (RowKey::decode(key), WithKey::decode(value)) {
+            Bucket::Key => match (RowKey::decode(key), KeyOnly::decode(value)) {
                 (Some(row), Ok(kv)) => {
                     self.revision = row.revision.main;
-                    let known = [0, 1].map(|at| self.hashers[at].hash_one(&kv.key));
+                    let key_hash = self
+                        .hashers
+                        .each_ref()
+                        .map(|hasher| hasher.hash_one(&kv.key));
                     if row.tombstone {
-                        self.keys.remove(&known)
+                        self.keys.remove(&key_hash)
                     } else {
-                        self.keys.insert(known)
+                        self.keys.insert(key_hash)
                     };
                 }
                 _ => {

@@ -18,7 +18,7 @@ use wal::{Metadata, OsVfs, SnapshotMark, Vfs, Wal};
 
 use crate::{
     Error, Rows, Target,
-    database::{DatabaseWriter, Planning},
+    database::{DatabasePlanner, DatabaseWriter},
 };
 
 /// Where etcd and Cairn look for data, below the data directory.
@@ -46,7 +46,7 @@ impl Target {
     /// # Errors
     /// What is in the way, and what to do.
     pub fn check(&self) -> Result<(), Error> {
-        let names = names_in(&self.data_dir)?;
+        let names = list_names(&self.data_dir)?;
         if names.iter().any(|name| name != DRAFT && name != LOST_FOUND) {
             return Err(Error::Occupied {
                 what: "data-dir",
@@ -55,25 +55,25 @@ impl Target {
                     .to_owned(),
             });
         }
-        let Some(log) = self.outer_log() else {
+        let Some(log) = self.external_wal_dir() else {
             return Ok(());
         };
-        match names_in(log)?.as_slice() {
+        match list_names(log)?.as_slice() {
             [] => Ok(()),
             // A restore may have crashed between placing the log and placing the data. `Draft::place_log` decides.
             [only] if only.to_string_lossy().starts_with(RESTORED_SEGMENT) => Ok(()),
-            _ => Err(log_exists(log)),
+            _ => Err(wal_dir_exists_error(log)),
         }
     }
 
     /// The folder of the log, unless it is the usual one.
-    fn outer_log(&self) -> Option<&Path> {
+    fn external_wal_dir(&self) -> Option<&Path> {
         let usual = self.data_dir.join(MEMBER).join(LOG);
         self.wal_dir.as_deref().filter(|log| *log != usual)
     }
 }
 
-fn log_exists(log: &Path) -> Error {
+fn wal_dir_exists_error(log: &Path) -> Error {
     Error::Occupied {
         what: "wal-dir",
         path: log.to_owned(),
@@ -82,25 +82,27 @@ fn log_exists(log: &Path) -> Error {
 }
 
 /// Whether two files have the same bytes.
-fn is_same(one: &Path, other: &Path) -> io::Result<bool> {
-    let mut one = BufReader::with_capacity(BUFFER_BYTES, File::open(one)?);
-    let mut other = BufReader::with_capacity(BUFFER_BYTES, File::open(other)?);
+fn have_same_content(first: &Path, second: &Path) -> io::Result<bool> {
+    let mut first = BufReader::with_capacity(BUFFER_BYTES, File::open(first)?);
+    let mut second = BufReader::with_capacity(BUFFER_BYTES, File::open(second)?);
     loop {
-        let (ours, theirs) = (one.fill_buf()?, other.fill_buf()?);
-        let length = ours.len().min(theirs.len());
-        if length == 0 || ours[..length] != theirs[..length] {
-            return Ok(ours.is_empty() && theirs.is_empty());
+        let first_bytes = first.fill_buf()?;
+        let second_bytes = second.fill_buf()?;
+        let length = first_bytes.len().min(second_bytes.len());
+        if length == 0 || first_bytes[..length] != second_bytes[..length] {
+            return Ok(first_bytes.is_empty() && second_bytes.is_empty());
         }
-        one.consume(length);
-        other.consume(length);
+        first.consume(length);
+        second.consume(length);
     }
 }
 
 /// The names in a folder; none if it does not exist.
-fn names_in(folder: &Path) -> Result<Vec<std::ffi::OsString>, Error> {
+fn list_names(folder: &Path) -> Result<Vec<std::ffi::OsString>, Error> {
     let list = || -> io::Result<Vec<_>> {
-        let entries = fs::read_dir(folder)?;
-        entries.map(|entry| Ok(entry?.file_name())).collect()
+        fs::read_dir(folder)?
+            .map(|entry| Ok(entry?.file_name()))
+            .collect()
     };
     match list() {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
@@ -120,8 +122,8 @@ pub(crate) struct Draft<'a> {
     /// Whether a log outside the data directory has been renamed into place.
     is_log_placed: bool,
     /// Whether the data directory was made, too.
-    is_new: bool,
-    is_whole: bool,
+    created_data_dir: bool,
+    is_installed: bool,
 }
 
 impl<'a> Draft<'a> {
@@ -129,9 +131,10 @@ impl<'a> Draft<'a> {
     pub fn begin(target: &'a Target) -> Result<Self, Error> {
         let vfs = Arc::new(OsVfs::new());
         let folder = target.data_dir.join(DRAFT);
-        let is_new = !target.data_dir.exists();
+        let created_data_dir = !target.data_dir.exists();
         let failed = |action| Error::disk(action, &*folder);
         vfs.create_dir(&folder).map_err(failed("create"))?;
+
         let lock = File::open(&folder).map_err(failed("open"))?;
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
             return Err(Error::Occupied {
@@ -140,7 +143,8 @@ impl<'a> Draft<'a> {
                 problem: "is in use: another restore writes to it".to_owned(),
             });
         }
-        let log = match target.outer_log() {
+
+        let log = match target.external_wal_dir() {
             None => folder.join(LOG),
             Some(log) => {
                 let mut draft = log.as_os_str().to_owned();
@@ -148,11 +152,15 @@ impl<'a> Draft<'a> {
                 PathBuf::from(draft)
             }
         };
+
         // The folder itself stays, since it is what is locked.
-        let left = names_in(&folder)?.into_iter().map(|name| folder.join(name));
-        for path in left.chain([log.clone()]) {
+        let leftovers = list_names(&folder)?
+            .into_iter()
+            .map(|name| folder.join(name));
+        for path in leftovers.chain([log.clone()]) {
             remove(&path).map_err(Error::disk("remove", &*path))?;
         }
+
         Ok(Self {
             target,
             vfs,
@@ -160,8 +168,8 @@ impl<'a> Draft<'a> {
             _lock: lock,
             log,
             is_log_placed: false,
-            is_new,
-            is_whole: false,
+            created_data_dir,
+            is_installed: false,
         })
     }
 
@@ -169,35 +177,41 @@ impl<'a> Draft<'a> {
     pub fn write_and_install<R: Rows>(
         mut self,
         rows: &R,
-        refound: &NewCluster,
+        new_cluster: &NewCluster,
         metadata: Metadata,
     ) -> Result<i64, Error> {
         let snap = self.folder.join("snap");
-        let make = |folder: &Path| {
-            let made = self.vfs.create_dir(folder);
-            made.map_err(Error::disk("create", folder))
+        let create_dir = |folder: &Path| {
+            self.vfs
+                .create_dir(folder)
+                .map_err(Error::disk("create", folder))
         };
-        make(&snap)?;
+        create_dir(&snap)?;
         if let Some(parent) = self.log.parent() {
-            make(parent)?;
+            create_dir(parent)?;
         }
-        let revision = self.write_database(rows, refound, &snap.join("db"))?;
+
+        let revision = self.write_database(rows, new_cluster, &snap.join("db"))?;
         failpoint::RESTORE_AFTER_DATABASE.hit();
-        let snapshot = state::founding_snapshot(&refound.members, refound.applied);
+
+        let snapshot = state::bootstrap_snapshot(&new_cluster.members, new_cluster.applied);
         write_snap(&snapshot, &snap).map_err(Error::disk("write to", &*snap))?;
         self.sync(&snap)?;
         self.sync(&self.folder)?;
-        self.write_log(refound, metadata)?;
+
+        self.write_log(new_cluster, metadata)?;
         failpoint::RESTORE_BEFORE_RENAME.hit();
-        if let Some(log) = self.target.outer_log() {
+
+        if let Some(log) = self.target.external_wal_dir() {
             // Before the data. Both etcd and Cairn refuse to start on a log without its snapshot, but etcd would treat
             // data without a log as a new cluster.
             self.place_log(log)?;
             self.sync(log.parent().unwrap_or(log))?;
             failpoint::RESTORE_AFTER_LOG_RENAME.hit();
         }
+
         self.rename(&self.folder, &self.target.data_dir.join(MEMBER))?;
-        self.is_whole = true;
+        self.is_installed = true;
         failpoint::RESTORE_BEFORE_DIR_SYNC.hit();
         self.sync(&self.target.data_dir)?;
         Ok(revision)
@@ -206,19 +220,19 @@ impl<'a> Draft<'a> {
     fn write_database<R: Rows>(
         &self,
         rows: &R,
-        refound: &NewCluster,
+        new_cluster: &NewCluster,
         path: &Path,
     ) -> Result<i64, Error> {
         let failed = |source| Error::disk("write", path)(source);
-        let mut planning = Planning::begin();
-        copy(rows, refound, &mut planning, path)?;
-        let plan = planning.finish().map_err(failed)?;
+        let mut planner = DatabasePlanner::begin();
+        copy_rows(rows, new_cluster, &mut planner, path)?;
+        let plan = planner.finish().map_err(failed)?;
         self.check_free_space(plan.file_bytes())?;
-        let file = create(path).map_err(failed)?;
+        let file = create_private_file(path).map_err(failed)?;
         let buffer = BufWriter::with_capacity(BUFFER_BYTES, &file);
-        let mut writing = DatabaseWriter::begin(plan, buffer).map_err(failed)?;
-        let revision = copy(rows, refound, &mut writing, path)?;
-        writing.finish().map_err(failed)?;
+        let mut writer = DatabaseWriter::begin(plan, buffer).map_err(failed)?;
+        let revision = copy_rows(rows, new_cluster, &mut writer, path)?;
+        writer.finish().map_err(failed)?;
         file.sync_all().map_err(failed)?;
         Ok(revision)
     }
@@ -226,17 +240,18 @@ impl<'a> Draft<'a> {
     /// Refuses a disk that is too small before it is filled.
     fn check_free_space(&self, database_bytes: u64) -> Result<(), Error> {
         let free_in = |folder: &Path| {
-            let free = self.vfs.free_bytes(folder);
-            free.map_err(Error::disk("check the free space in", folder))
+            self.vfs
+                .free_bytes(folder)
+                .map_err(Error::disk("check the free space in", folder))
         };
         // The segment with the snapshot record is created before the first segment is deleted.
         let log_bytes = 2 * wal::SEGMENT_BYTES;
-        let (needed, outer) = match self.target.outer_log().and(self.log.parent()) {
+        let (needed, wal_parent) = match self.target.external_wal_dir().and(self.log.parent()) {
             None => (database_bytes + log_bytes, None),
             Some(parent) => (database_bytes, Some(parent)),
         };
-        let parts = [(&*self.folder, needed)].into_iter();
-        for (folder, needed) in parts.chain(outer.map(|parent| (parent, log_bytes))) {
+        let requirements = [(&*self.folder, needed)].into_iter();
+        for (folder, needed) in requirements.chain(wal_parent.map(|parent| (parent, log_bytes))) {
             let free = free_in(folder)?;
             if free < needed {
                 return Err(Error::NoSpace {
@@ -250,14 +265,14 @@ impl<'a> Draft<'a> {
     }
 
     /// Writes a log that begins with the snapshot.
-    fn write_log(&self, refound: &NewCluster, metadata: Metadata) -> Result<(), Error> {
+    fn write_log(&self, new_cluster: &NewCluster, metadata: Metadata) -> Result<(), Error> {
         let options = wal::Options {
             prepare_ahead: false,
             ..wal::Options::default()
         };
         let mark = SnapshotMark {
-            index: refound.applied.index,
-            term: refound.applied.term,
+            index: new_cluster.applied.index,
+            term: new_cluster.applied.term,
         };
         let hard_state = HardState {
             term: Some(mark.term),
@@ -265,7 +280,7 @@ impl<'a> Draft<'a> {
             commit: Some(mark.index),
         };
         let mut log = Wal::create(Arc::clone(&self.vfs), &self.log, metadata, options)?;
-        log.restart_at(mark, refound.members.conf_state(), &hard_state)?;
+        log.restart_at(mark, new_cluster.members.conf_state(), &hard_state)?;
         log.release(mark.index)?;
         Ok(())
     }
@@ -273,19 +288,19 @@ impl<'a> Draft<'a> {
     /// Renames the new log to `log`. If an interrupted restore has put the same bytes there, they stay instead. Any other
     /// log belongs to a member, and is refused.
     fn place_log(&mut self, log: &Path) -> Result<(), Error> {
-        let found = names_in(log)?;
-        if found.is_empty() {
+        let existing = list_names(log)?;
+        if existing.is_empty() {
             self.rename(&self.log, log)?;
             self.is_log_placed = true;
             return Ok(());
         }
-        if found != names_in(&self.log)? {
-            return Err(log_exists(log));
+        if existing != list_names(&self.log)? {
+            return Err(wal_dir_exists_error(log));
         }
-        for name in found {
-            let same = is_same(&self.log.join(&name), &log.join(&name));
+        for name in existing {
+            let same = have_same_content(&self.log.join(&name), &log.join(&name));
             if !same.map_err(Error::disk("read", log))? {
-                return Err(log_exists(log));
+                return Err(wal_dir_exists_error(log));
             }
         }
         remove(&self.log).map_err(Error::disk("remove", &*self.log))
@@ -296,32 +311,37 @@ impl<'a> Draft<'a> {
     }
 
     fn sync(&self, folder: &Path) -> Result<(), Error> {
-        let synced = self.vfs.sync_dir(folder);
-        synced.map_err(Error::disk("sync", folder))
+        self.vfs
+            .sync_dir(folder)
+            .map_err(Error::disk("sync", folder))
     }
 }
 
 impl Drop for Draft<'_> {
     fn drop(&mut self) {
-        if self.is_whole {
+        if self.is_installed {
             return;
         }
         // The next restore removes what cannot be removed now.
         let _ = remove(&self.log);
-        if let Some(log) = self.target.outer_log().filter(|_| self.is_log_placed) {
+        if let Some(log) = self
+            .target
+            .external_wal_dir()
+            .filter(|_| self.is_log_placed)
+        {
             let _ = remove(log);
         }
         let _ = remove(&self.folder);
-        if self.is_new {
+        if self.created_data_dir {
             let _ = fs::remove_dir(&self.target.data_dir);
         }
     }
 }
 
 /// Copies the rows with the changes that make them those of a new cluster.
-fn copy<R: Rows, K: BucketSink<Error = bolt::Error>>(
+fn copy_rows<R: Rows, K: BucketSink<Error = bolt::Error>>(
     rows: &R,
-    refound: &NewCluster,
+    new_cluster: &NewCluster,
     sink: &mut K,
     path: &Path,
 ) -> Result<i64, Error> {
@@ -329,10 +349,10 @@ fn copy<R: Rows, K: BucketSink<Error = bolt::Error>>(
         CopyError::Outside(bolt::Error::Io { source, .. }) => Error::disk("write", path)(source),
         error => Error::Rows(error.to_string()),
     };
-    let mut changed = refound.into_sink(sink);
-    let copied = rows.copy_to(&mut changed);
-    copied.map_err(|error| failed(error.flatten()))?;
-    changed.finish().map_err(failed)
+    let mut rewriting_sink = new_cluster.into_sink(sink);
+    rows.copy_to(&mut rewriting_sink)
+        .map_err(|error| failed(error.flatten()))?;
+    rewriting_sink.finish().map_err(failed)
 }
 
 fn remove(path: &Path) -> io::Result<()> {
@@ -348,14 +368,13 @@ fn remove(path: &Path) -> io::Result<()> {
 }
 
 /// Creates a file that only its owner can read, as etcd does: it holds password hashes.
-fn create(path: &Path) -> io::Result<File> {
-    let mut options = File::options();
-    options
+fn create_private_file(path: &Path) -> io::Result<File> {
+    File::options()
         .write(true)
         .create(true)
         .truncate(true)
-        .mode(FILE_MODE);
-    options.open(path)
+        .mode(FILE_MODE)
+        .open(path)
 }
 
 /// Writes etcd's `.snap` file into `folder`: an etcd looks for one for each snapshot that its log names.
@@ -364,13 +383,14 @@ fn create(path: &Path) -> io::Result<File> {
 /// I/O errors.
 pub fn write_snap(snapshot: &raftpb::Snapshot, folder: &Path) -> io::Result<()> {
     let metadata = snapshot.metadata.clone().unwrap_or_default();
-    let (term, index) = (metadata.term(), metadata.index());
+    let term = metadata.term();
+    let index = metadata.index();
     let data = snapshot.encode_to_vec();
     let framed = snappb::Snapshot {
         crc: Some(crc32c::crc32c(&data)),
         data: Some(data.into()),
     };
-    let mut file = create(&snap_path(SnapshotMark { index, term }, folder))?;
+    let mut file = create_private_file(&snap_path(SnapshotMark { index, term }, folder))?;
     file.write_all(&framed.encode_to_vec())?;
     file.sync_all()
 }
