@@ -7,7 +7,7 @@ use crate::{
     History, Operation, Outcome, Refusal, Request, Response, ResponseKind, TxnOp, Violation,
     explain::explain,
     log::{Log, are_same_events},
-    seen_revisions::{Sightings, sighting_of},
+    seen_revisions::{SeenRevisions, seen_in_response},
     watches,
 };
 
@@ -42,35 +42,46 @@ pub fn check(history: &History) -> Result<Summary, Violation> {
     let log = Log::new(&history.base, &history.log)?;
     let mut checker = Checker {
         history,
-        sightings: Sightings::of_all(history),
+        seen_revisions: SeenRevisions::from_history(history),
         compactions: Compactions::new(&history.operations),
         log,
-        claims: HashMap::new(),
+        writer_by_revision: HashMap::new(),
         summary: Summary::default(),
     };
     checker.summary.revision = checker.log.last();
+
     // Only the log shows whether a revocation caused the revision that deletes a lease's keys. So all other operations
     // are checked first.
-    let is_revoke = |one: &Operation| matches!(one.request, Request::LeaseRevoke { .. });
-    for revokes in [false, true] {
-        let all = history.operations.iter().enumerate();
-        for (at, operation) in all.filter(|(_, one)| is_revoke(one) == revokes) {
-            checker.check_response(at, operation)?;
+    let is_revoke =
+        |operation: &Operation| matches!(operation.request, Request::LeaseRevoke { .. });
+    for checks_revokes in [false, true] {
+        let operations = history.operations.iter().enumerate();
+        for (index, operation) in
+            operations.filter(|(_, operation)| is_revoke(operation) == checks_revokes)
+        {
+            checker.check_response(index, operation)?;
         }
     }
     checker.check_real_time_order()?;
-    checker.members()?;
+    checker.check_monotonic_members()?;
+
     let Checker {
-        sightings,
+        seen_revisions,
         compactions,
         log,
-        claims,
+        writer_by_revision,
         mut summary,
         ..
     } = checker;
-    explain(history, &log, &sightings, &claims, &mut summary)?;
+    explain(
+        history,
+        &log,
+        &seen_revisions,
+        &writer_by_revision,
+        &mut summary,
+    )?;
     for operation in &history.operations {
-        check_refusal(operation, &sightings, &compactions)?;
+        check_refusal(operation, &seen_revisions, &compactions)?;
     }
     watches::check(history, &log, &compactions, &mut summary)?;
     Ok(summary)
@@ -79,58 +90,58 @@ pub fn check(history: &History) -> Result<Summary, Violation> {
 /// Which revisions were, or may have been, compacted at what time.
 pub(crate) struct Compactions {
     /// Requested compactions, by the start of the request.
-    asked: Sightings,
+    requested: SeenRevisions,
     /// Completed compactions, by the time of the response.
-    done: Sightings,
+    completed: SeenRevisions,
 }
 
 impl Compactions {
     fn new(operations: &[Operation]) -> Self {
-        let mut asked = Vec::new();
-        let mut done = Vec::new();
+        let mut requested = Vec::new();
+        let mut completed = Vec::new();
         for operation in operations {
             let Request::Compact { revision } = operation.request else {
                 continue;
             };
             if !matches!(operation.outcome, Outcome::Refused(_)) {
-                asked.push((operation.start, revision));
+                requested.push((operation.start, revision));
             }
-            if let Some((at, _)) = sighting_of(operation) {
-                done.push((at, revision));
+            if let Some((time, _)) = seen_in_response(operation) {
+                completed.push((time, revision));
             }
         }
         Self {
-            asked: Sightings::new(asked),
-            done: Sightings::new(done),
+            requested: SeenRevisions::new(requested),
+            completed: SeenRevisions::new(completed),
         }
     }
 
     /// The highest revision that may have been compacted at a time.
     pub fn possibly_compacted(&self, time: u64) -> i64 {
-        self.asked
+        self.requested
             .known_before(time.saturating_add(1))
             .unwrap_or(-1)
     }
 
     /// The highest revision that was compacted for certain before a time.
     fn certainly_compacted(&self, time: u64) -> i64 {
-        self.done.known_before(time).unwrap_or(-1)
+        self.completed.known_before(time).unwrap_or(-1)
     }
 }
 
 struct Checker<'a> {
     history: &'a History,
     log: Log<'a>,
-    sightings: Sightings,
+    seen_revisions: SeenRevisions,
     compactions: Compactions,
     /// The operations that wrote each revision.
-    claims: HashMap<i64, usize>,
+    writer_by_revision: HashMap<i64, usize>,
     summary: Summary,
 }
 
 impl Checker<'_> {
     /// Checks a response against the state at its revision.
-    fn check_response(&mut self, at: usize, operation: &Operation) -> Result<(), Violation> {
+    fn check_response(&mut self, index: usize, operation: &Operation) -> Result<(), Violation> {
         let response = match &operation.outcome {
             Outcome::Done(response) => response,
             Outcome::Refused(_) => {
@@ -139,16 +150,19 @@ impl Checker<'_> {
             }
             Outcome::Unknown => return Ok(()),
         };
+
         self.summary.answered += 1;
-        let (revision, last) = (response.revision, self.log.last());
-        let wrote = self.has_written(operation, response);
-        if revision > last && !wrote {
-            return Err(Violation::NeverWas {
+        let revision = response.revision;
+        let last = self.log.last();
+        let is_write = self.has_written(operation, response);
+        if revision > last && !is_write {
+            return Err(Violation::UnknownRevision {
                 operation: format!("{operation:?}"),
                 revision,
                 last,
             });
         }
+
         if revision < self.log.base() {
             // The state before the base is unknown. Serializable reads may still return it.
             return if is_serializable(&operation.request) {
@@ -160,10 +174,11 @@ impl Checker<'_> {
                 })
             };
         }
-        if wrote {
-            self.claim_revision(at, operation, response)
+
+        if is_write {
+            self.claim_revision(index, operation, response)
         } else {
-            self.read(operation, response)
+            self.check_read(operation, response)
         }
     }
 
@@ -175,12 +190,12 @@ impl Checker<'_> {
             Request::LeaseRevoke { .. } => {
                 // An earlier lease with this ID may have deleted the keys, while this one had none.
                 let revision = response.revision;
-                let known = self.sightings.known_before(operation.start);
-                let (_, events) = self.log.model.carry_out(request, revision - 1);
-                let happened = self.log.events_at(revision);
+                let known = self.seen_revisions.known_before(operation.start);
+                let (_, events) = self.log.model.execute(request, revision - 1);
+                let logged = self.log.events_at(revision);
                 !events.is_empty()
-                    && are_same_events(&events, happened)
-                    && !self.claims.contains_key(&revision)
+                    && are_same_events(&events, logged)
+                    && !self.writer_by_revision.contains_key(&revision)
                     && known.is_none_or(|known| known < revision)
             }
             Request::Put { .. } | Request::Delete { .. } | Request::Txn(_) => {
@@ -191,15 +206,15 @@ impl Checker<'_> {
 
     fn claim_revision(
         &mut self,
-        at: usize,
+        index: usize,
         operation: &Operation,
         response: &Response,
     ) -> Result<(), Violation> {
         let revision = response.revision;
         self.summary.writes += 1;
-        let (kind, events) = self.log.model.carry_out(&operation.request, revision - 1);
-        let found = self.log.events_at(revision);
-        match self.claims.entry(revision) {
+        let (kind, events) = self.log.model.execute(&operation.request, revision - 1);
+        let logged = self.log.events_at(revision);
+        match self.writer_by_revision.entry(revision) {
             Entry::Occupied(first) => {
                 return Err(Violation::SharedRevision {
                     revision,
@@ -207,18 +222,18 @@ impl Checker<'_> {
                     second: format!("{operation:?}"),
                 });
             }
-            Entry::Vacant(_) if !are_same_events(&events, found) => {
+            Entry::Vacant(_) if !are_same_events(&events, logged) => {
                 return Err(Violation::LostWrite {
                     operation: format!("{operation:?}"),
-                    found: format!("{found:?}"),
+                    found: format!("{logged:?}"),
                 });
             }
-            Entry::Vacant(place) => place.insert(at),
+            Entry::Vacant(entry) => entry.insert(index),
         };
-        self.compare(operation, response, &kind)
+        self.compare_response(operation, response, &kind)
     }
 
-    fn read(&self, operation: &Operation, response: &Response) -> Result<(), Violation> {
+    fn check_read(&self, operation: &Operation, response: &Response) -> Result<(), Violation> {
         let request = &operation.request;
         if let Request::Range { revision, .. } = request {
             if *revision > response.revision {
@@ -228,14 +243,14 @@ impl Checker<'_> {
                 return Ok(());
             }
         }
-        let (kind, events) = self.log.model.carry_out(request, response.revision);
+        let (kind, events) = self.log.model.execute(request, response.revision);
         if !events.is_empty() {
             return self.wrong_response(operation, &format!("{kind:?}, with {events:?}"));
         }
-        self.compare(operation, response, &kind)
+        self.compare_response(operation, response, &kind)
     }
 
-    fn compare(
+    fn compare_response(
         &self,
         operation: &Operation,
         response: &Response,
@@ -280,21 +295,25 @@ impl Checker<'_> {
 
     /// An operation that ended before another one began must be ordered before it.
     fn check_real_time_order(&self) -> Result<(), Violation> {
-        let writes = self.claims.iter();
-        let writes = writes.filter_map(|(revision, at)| {
-            let end = self.history.operations[*at].end?;
-            Some((end, *revision))
-        });
-        let writes = Sightings::new(writes);
-        for (at, operation) in self.history.operations.iter().enumerate() {
+        let writes = self
+            .writer_by_revision
+            .iter()
+            .filter_map(|(revision, index)| {
+                let end = self.history.operations[*index].end?;
+                Some((end, *revision))
+            });
+        let writes = SeenRevisions::new(writes);
+
+        for (index, operation) in self.history.operations.iter().enumerate() {
             let Outcome::Done(response) = &operation.outcome else {
                 continue;
             };
-            let Some(known) = self.sightings.known_before(operation.start) else {
+            let Some(known) = self.seen_revisions.known_before(operation.start) else {
                 continue;
             };
+
             let text = || format!("{operation:?}");
-            if self.claims.get(&response.revision) == Some(&at) {
+            if self.writer_by_revision.get(&response.revision) == Some(&index) {
                 let written = writes.known_before(operation.start).unwrap_or_default();
                 if written > response.revision {
                     return Err(Violation::ReorderedWrite {
@@ -319,7 +338,7 @@ impl Checker<'_> {
     }
 
     /// A member must not return an older state after a newer one.
-    fn members(&self) -> Result<(), Violation> {
+    fn check_monotonic_members(&self) -> Result<(), Violation> {
         let mut by_member: BTreeMap<u64, Vec<&Operation>> = BTreeMap::new();
         for operation in &self.history.operations {
             by_member
@@ -328,14 +347,14 @@ impl Checker<'_> {
                 .push(operation);
         }
         for (member, operations) in by_member {
-            let shown = Sightings::new(
+            let returned = SeenRevisions::new(
                 operations
                     .iter()
-                    .filter_map(|operation| sighting_of(operation)),
+                    .filter_map(|operation| seen_in_response(operation)),
             );
             for operation in operations {
                 if let Outcome::Done(response) = &operation.outcome
-                    && let Some(known) = shown.known_before(operation.start)
+                    && let Some(known) = returned.known_before(operation.start)
                     && known > response.revision
                 {
                     return Err(Violation::BackInTime {
@@ -353,14 +372,15 @@ impl Checker<'_> {
 /// The reason of a refusal must be true.
 fn check_refusal(
     operation: &Operation,
-    sightings: &Sightings,
+    seen_revisions: &SeenRevisions,
     compactions: &Compactions,
 ) -> Result<(), Violation> {
     let Outcome::Refused(refusal) = operation.outcome else {
         return Ok(());
     };
+
     let request = &operation.request;
-    let justified = match refusal {
+    let is_justified = match refusal {
         Refusal::Other => true,
         Refusal::Compacted => {
             let possible = compactions.possibly_compacted(operation.end.unwrap_or(u64::MAX));
@@ -370,7 +390,9 @@ fn check_refusal(
             }
         }
         Refusal::FutureRevision => {
-            let known = sightings.known_before(operation.start).unwrap_or_default();
+            let known = seen_revisions
+                .known_before(operation.start)
+                .unwrap_or_default();
             let newest = match request {
                 Request::Compact { revision } => Some(*revision),
                 _ => read_revisions(request, None).max(),
@@ -378,7 +400,8 @@ fn check_refusal(
             is_serializable(request) || newest.is_some_and(|newest| newest > known)
         }
     };
-    if justified {
+
+    if is_justified {
         Ok(())
     } else {
         Err(Violation::FalseRefusal {
@@ -389,21 +412,21 @@ fn check_refusal(
 
 /// The revisions that a request reads at, of both branches or of one.
 fn read_revisions(request: &Request, branch: Option<bool>) -> impl Iterator<Item = i64> {
-    let mut found = Vec::new();
+    let mut revisions = Vec::new();
     match request {
-        Request::Range { revision, .. } => found.push(*revision),
+        Request::Range { revision, .. } => revisions.push(*revision),
         Request::Txn(txn) => {
             let then = (branch != Some(false)).then_some(&txn.then);
             let otherwise = (branch != Some(true)).then_some(&txn.otherwise);
             for op in then.into_iter().chain(otherwise).flatten() {
                 if let TxnOp::Range { revision, .. } = op {
-                    found.push(*revision);
+                    revisions.push(*revision);
                 }
             }
         }
         _ => {}
     }
-    found.into_iter().filter(|revision| *revision > 0)
+    revisions.into_iter().filter(|revision| *revision > 0)
 }
 
 fn is_serializable(request: &Request) -> bool {

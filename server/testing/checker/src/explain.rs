@@ -8,116 +8,125 @@ use bytes::Bytes;
 use crate::{
     EventKind, History, Operation, Outcome, Request, Summary, TxnOp, Violation,
     log::{Log, are_same_events},
-    seen_revisions::Sightings,
+    seen_revisions::SeenRevisions,
 };
 
-/// Finds the cause of each revision that is in the log and not in `claims`.
+/// Finds the cause of each revision that is in the log and not in `writer_by_revision`.
 pub(crate) fn explain(
     history: &History,
     log: &Log<'_>,
-    sightings: &Sightings,
-    claims: &HashMap<i64, usize>,
+    seen_revisions: &SeenRevisions,
+    writer_by_revision: &HashMap<i64, usize>,
     summary: &mut Summary,
 ) -> Result<(), Violation> {
-    let open = |operation: &Operation| operation.outcome == Outcome::Unknown;
-    let suspects = Suspects::new(&history.operations, open);
+    let has_unknown_outcome = |operation: &Operation| operation.outcome == Outcome::Unknown;
+    let writers = WritersByKey::new(&history.operations, has_unknown_outcome);
     let mut matching = Matching {
         history,
         log,
-        sightings,
-        suspects,
+        seen_revisions,
+        writers,
         candidates: HashMap::new(),
-        done: HashMap::new(),
+        matched: HashMap::new(),
         expired: HashSet::new(),
     };
-    let holes = (log.base() + 1..=log.last()).filter(|revision| !claims.contains_key(revision));
-    for revision in holes {
+    let unexplained =
+        (log.base() + 1..=log.last()).filter(|revision| !writer_by_revision.contains_key(revision));
+    for revision in unexplained {
         if !matching.explain(revision, &mut HashSet::new()) {
             // If a lease expired early, report that instead.
             matching.check_expiry(revision)?;
             return Err(find_violation(history, log, revision));
         }
     }
-    summary.unknown_done = matching.done.len();
+    summary.unknown_done = matching.matched.len();
     summary.expired = matching.expired.len();
     Ok(())
 }
 
 /// The violation for an unexplained revision: either no operation caused it, or a refused one did.
 fn find_violation(history: &History, log: &Log<'_>, revision: i64) -> Violation {
-    let refused = |operation: &Operation| matches!(operation.outcome, Outcome::Refused(_));
-    let suspects = Suspects::new(&history.operations, refused);
-    let found = log.events_at(revision);
-    let culprit = suspects.of(&found[0].kv.key).find(|at| {
+    let is_refused = |operation: &Operation| matches!(operation.outcome, Outcome::Refused(_));
+    let writers = WritersByKey::new(&history.operations, is_refused);
+    let logged = log.events_at(revision);
+    let refused_write = writers.for_key(&logged[0].kv.key).find(|index| {
         let (_, events) = log
             .model
-            .carry_out(&history.operations[*at].request, revision - 1);
-        are_same_events(&events, found)
+            .execute(&history.operations[*index].request, revision - 1);
+        are_same_events(&events, logged)
     });
-    match culprit {
-        Some(at) => Violation::RefusedWriteApplied {
+    match refused_write {
+        Some(index) => Violation::RefusedWriteApplied {
             revision,
-            operation: format!("{:?}", history.operations[at]),
+            operation: format!("{:?}", history.operations[index]),
         },
         None => Violation::InventedWrite {
             revision,
-            events: format!("{found:?}"),
+            events: format!("{logged:?}"),
         },
     }
 }
 
 /// Operations by the keys that they may change.
-struct Suspects {
+struct WritersByKey {
     by_key: HashMap<Bytes, Vec<usize>>,
     /// Those that may change keys which they do not name.
-    wide: Vec<usize>,
+    range_writers: Vec<usize>,
 }
 
-impl Suspects {
-    fn new(operations: &[Operation], which: impl Fn(&Operation) -> bool) -> Self {
-        let mut suspects = Self {
+impl WritersByKey {
+    fn new(operations: &[Operation], is_included: impl Fn(&Operation) -> bool) -> Self {
+        let mut writers = Self {
             by_key: HashMap::new(),
-            wide: Vec::new(),
+            range_writers: Vec::new(),
         };
-        for (at, operation) in operations.iter().enumerate().filter(|(_, one)| which(one)) {
-            suspects.add(at, &operation.request);
+        for (index, operation) in operations
+            .iter()
+            .enumerate()
+            .filter(|(_, operation)| is_included(operation))
+        {
+            writers.add(index, &operation.request);
         }
-        suspects
+        writers
     }
 
-    fn add(&mut self, at: usize, request: &Request) {
-        let mut named: Vec<&Bytes> = Vec::new();
-        let mut is_wide = false;
+    fn add(&mut self, index: usize, request: &Request) {
+        let mut named_keys: Vec<&Bytes> = Vec::new();
+        let mut writes_range = false;
         match request {
             Request::Range { .. } | Request::Compact { .. } | Request::LeaseGrant { .. } => {}
-            Request::Put { key, .. } => named.push(key),
-            Request::Delete { keys, .. } if keys.is_one() => named.push(&keys.key),
-            Request::Delete { .. } | Request::LeaseRevoke { .. } => is_wide = true,
+            Request::Put { key, .. } => named_keys.push(key),
+            Request::Delete { keys, .. } if keys.is_one() => named_keys.push(&keys.key),
+            Request::Delete { .. } | Request::LeaseRevoke { .. } => writes_range = true,
             Request::Txn(txn) => {
                 for op in txn.then.iter().chain(&txn.otherwise) {
                     match op {
                         TxnOp::Range { .. } => {}
-                        TxnOp::Put { key, .. } => named.push(key),
-                        TxnOp::Delete { keys, .. } if keys.is_one() => named.push(&keys.key),
-                        TxnOp::Delete { .. } => is_wide = true,
+                        TxnOp::Put { key, .. } => named_keys.push(key),
+                        TxnOp::Delete { keys, .. } if keys.is_one() => named_keys.push(&keys.key),
+                        TxnOp::Delete { .. } => writes_range = true,
                     }
                 }
             }
         }
-        if is_wide {
-            self.wide.push(at);
+        if writes_range {
+            self.range_writers.push(index);
             return;
         }
-        named.sort_unstable();
-        named.dedup();
-        for key in named {
-            self.by_key.entry(key.clone()).or_default().push(at);
+        named_keys.sort_unstable();
+        named_keys.dedup();
+        for key in named_keys {
+            self.by_key.entry(key.clone()).or_default().push(index);
         }
     }
 
-    fn of(&self, key: &Bytes) -> impl Iterator<Item = usize> {
-        let named = self.by_key.get(key).into_iter().flatten();
-        named.chain(&self.wide).copied()
+    fn for_key(&self, key: &Bytes) -> impl Iterator<Item = usize> {
+        self.by_key
+            .get(key)
+            .into_iter()
+            .flatten()
+            .chain(&self.range_writers)
+            .copied()
     }
 }
 
@@ -125,12 +134,12 @@ impl Suspects {
 struct Matching<'a> {
     history: &'a History,
     log: &'a Log<'a>,
-    sightings: &'a Sightings,
-    suspects: Suspects,
+    seen_revisions: &'a SeenRevisions,
+    writers: WritersByKey,
     /// The operations that could have caused each revision.
     candidates: HashMap<i64, Vec<usize>>,
     /// The revision that each operation is matched with.
-    done: HashMap<usize, i64>,
+    matched: HashMap<usize, i64>,
     /// Revisions at which a lease expired.
     expired: HashSet<i64>,
 }
@@ -139,59 +148,60 @@ impl Matching<'_> {
     /// Finds an operation for a revision. An operation that is already matched is reassigned if its revision can be
     /// matched with another one (Kuhn's algorithm).
     fn explain(&mut self, revision: i64, tried: &mut HashSet<usize>) -> bool {
-        for at in self.candidates(revision) {
-            if !tried.insert(at) {
+        for index in self.candidates(revision) {
+            if !tried.insert(index) {
                 continue;
             }
-            let other = self.done.get(&at).copied();
+            let other = self.matched.get(&index).copied();
             if other.is_none_or(|other| self.explain(other, tried)) {
-                self.done.insert(at, revision);
+                self.matched.insert(index, revision);
                 return true;
             }
         }
-        let expires = self.ended_lease(revision).is_some() && self.check_expiry(revision).is_ok();
-        if expires {
+        let has_expired =
+            self.ended_lease(revision).is_some() && self.check_expiry(revision).is_ok();
+        if has_expired {
             self.expired.insert(revision);
         }
-        expires
+        has_expired
     }
 
     fn candidates(&mut self, revision: i64) -> Vec<usize> {
-        if let Some(found) = self.candidates.get(&revision) {
-            return found.clone();
+        if let Some(candidates) = self.candidates.get(&revision) {
+            return candidates.clone();
         }
-        let happened = self.log.events_at(revision);
-        let seen = self.sightings.first_seen(revision);
-        let could = |at: &usize| {
-            let operation = &self.history.operations[*at];
+        let logged = self.log.events_at(revision);
+        let seen = self.seen_revisions.first_seen(revision);
+        let could_have_caused = |index: &usize| {
+            let operation = &self.history.operations[*index];
             // An operation that began after the revision was seen cannot have caused it.
             operation.start <= seen && {
-                let (_, events) = self.log.model.carry_out(&operation.request, revision - 1);
-                are_same_events(&events, happened)
+                let (_, events) = self.log.model.execute(&operation.request, revision - 1);
+                are_same_events(&events, logged)
             }
         };
-        let found: Vec<usize> = self
-            .suspects
-            .of(&happened[0].kv.key)
-            .filter(could)
+        let candidates: Vec<usize> = self
+            .writers
+            .for_key(&logged[0].kv.key)
+            .filter(could_have_caused)
             .collect();
-        self.candidates.insert(revision, found.clone());
-        found
+        self.candidates.insert(revision, candidates.clone());
+        candidates
     }
 
     /// The lease whose keys, and no others, were all deleted at a revision.
     fn ended_lease(&self, revision: i64) -> Option<i64> {
-        let happened = self.log.events_at(revision);
-        let first = happened.first()?;
+        let logged = self.log.events_at(revision);
+        let first = logged.first()?;
         let before = self.log.model.get(&first.kv.key, revision - 1)?;
         let attached = self.log.model.attached_keys(before.lease, revision - 1);
-        let pairs = attached.iter().zip(happened);
-        let same = before.lease != 0
-            && attached.len() == happened.len()
-            && pairs
-                .into_iter()
+        let is_whole_lease = before.lease != 0
+            && attached.len() == logged.len()
+            && attached
+                .iter()
+                .zip(logged)
                 .all(|(kv, event)| event.kind == EventKind::Delete && event.kv.key == kv.key);
-        same.then_some(before.lease)
+        is_whole_lease.then_some(before.lease)
     }
 
     /// An expired lease must have been granted, and must have lived for its TTL.
@@ -199,10 +209,11 @@ impl Matching<'_> {
         let Some(lease) = self.ended_lease(revision) else {
             return Ok(());
         };
+
         let ends = self.history.operations.iter().filter_map(|operation| {
-            let granted = !matches!(operation.outcome, Outcome::Refused(_));
+            let may_be_granted = !matches!(operation.outcome, Outcome::Refused(_));
             match operation.request {
-                Request::LeaseGrant { id, ttl } if id == lease && granted => {
+                Request::LeaseGrant { id, ttl } if id == lease && may_be_granted => {
                     Some((operation.start.saturating_add(ttl), ttl))
                 }
                 _ => None,
@@ -210,8 +221,7 @@ impl Matching<'_> {
         });
         let Some((end, ttl)) = ends.min() else {
             // A lease from before the base may expire at any time.
-            let mut before = self.history.base.kvs.iter();
-            if before.any(|kv| kv.lease == lease) {
+            if self.history.base.kvs.iter().any(|kv| kv.lease == lease) {
                 return Ok(());
             }
             return Err(Violation::InventedWrite {
@@ -222,7 +232,8 @@ impl Matching<'_> {
                 ),
             });
         };
-        let seen = self.sightings.first_seen(revision);
+
+        let seen = self.seen_revisions.first_seen(revision);
         if ttl > 0 && seen < end {
             Err(Violation::EarlyExpiry {
                 lease,

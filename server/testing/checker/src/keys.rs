@@ -19,12 +19,12 @@ const MAX_STATES: usize = 1_000_000;
 /// after its start, or never. Serializable reads are skipped. Returns the number of checked operations.
 ///
 /// # Errors
-/// [`Violation::NotLinearizable`]; [`Violation::Unsuited`] for operations on several keys, at old revisions, with
+/// [`Violation::NotLinearizable`]; [`Violation::Unsupported`] for operations on several keys, at old revisions, with
 /// comparisons of revisions other than 0, and for leases that have keys; [`Violation::Undecided`] when the search would
 /// take too long.
 pub fn check_keys(operations: &[Operation]) -> Result<usize, Violation> {
     let mut by_key: BTreeMap<Bytes, Vec<&Operation>> = BTreeMap::new();
-    let mut judged = 0;
+    let mut checked = 0;
     for operation in operations {
         if matches!(operation.outcome, Outcome::Refused(_)) {
             continue;
@@ -33,17 +33,17 @@ pub fn check_keys(operations: &[Operation]) -> Result<usize, Violation> {
             Ok(Some(key)) => by_key.entry(key).or_default().push(operation),
             Ok(None) => continue,
             Err(()) => {
-                return Err(Violation::Unsuited {
+                return Err(Violation::Unsupported {
                     operation: format!("{operation:?}"),
                 });
             }
         }
-        judged += 1;
+        checked += 1;
     }
     for (key, operations) in by_key {
         Search::new(&key, operations).run()?;
     }
-    Ok(judged)
+    Ok(checked)
 }
 
 /// The single key of a request; `None` if the request is skipped.
@@ -106,7 +106,7 @@ struct Value {
 }
 
 impl Value {
-    fn of(kv: &KeyValue) -> Self {
+    fn new(kv: &KeyValue) -> Self {
         Self {
             value: kv.value.clone(),
             version: kv.version,
@@ -131,11 +131,11 @@ type State = Option<Value>;
 
 /// The operations that are linearized so far, and the resulting state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct Point {
+struct SearchState {
     /// All completed operations before this index are linearized.
     first: usize,
     /// Linearized completed operations after `first`, in order.
-    beyond: Vec<usize>,
+    out_of_order: Vec<usize>,
     /// Linearized operations without a response, in order.
     unknown: Vec<usize>,
     state: State,
@@ -150,11 +150,11 @@ struct Search<'a> {
 impl<'a> Search<'a> {
     fn new(key: &'a Bytes, mut operations: Vec<&'a Operation>) -> Self {
         operations.sort_by_key(|operation| operation.start);
-        let is_answered = |one: &&Operation| matches!(one.outcome, Outcome::Done(_));
+        let is_answered = |operation: &&Operation| matches!(operation.outcome, Outcome::Done(_));
         let (answered, mut unknown): (Vec<_>, Vec<_>) =
             operations.into_iter().partition(is_answered);
         // A read without a response explains nothing.
-        unknown.retain(|one| !matches!(one.request, Request::Range { .. }));
+        unknown.retain(|operation| !matches!(operation.request, Request::Range { .. }));
         Self {
             key,
             answered,
@@ -165,18 +165,18 @@ impl<'a> Search<'a> {
     fn run(&self) -> Result<(), Violation> {
         let mut furthest = 0;
         let mut seen = HashSet::new();
-        let mut open = vec![Point::default()];
-        while let Some(point) = open.pop() {
-            if point.first == self.answered.len() {
+        let mut stack = vec![SearchState::default()];
+        while let Some(search_state) = stack.pop() {
+            if search_state.first == self.answered.len() {
                 return Ok(());
             }
-            furthest = furthest.max(point.first);
+            furthest = furthest.max(search_state.first);
             // Reversed, so that the operation that began first is tried first.
-            let next = self.next(&point);
-            for point in next.into_iter().rev() {
-                if !seen.contains(&point) {
-                    seen.insert(point.clone());
-                    open.push(point);
+            let successors = self.successors(&search_state);
+            for successor in successors.into_iter().rev() {
+                if !seen.contains(&successor) {
+                    seen.insert(successor.clone());
+                    stack.push(successor);
                 }
             }
             if seen.len() > MAX_STATES {
@@ -193,57 +193,58 @@ impl<'a> Search<'a> {
     }
 
     /// The possible next steps: operations that began before the earliest end of any remaining operation.
-    fn next(&self, point: &Point) -> Vec<Point> {
-        let mut next = Vec::new();
+    fn successors(&self, search_state: &SearchState) -> Vec<SearchState> {
+        let mut successors = Vec::new();
         let mut end = u64::MAX;
-        for at in point.first..self.answered.len() {
-            let operation = self.answered[at];
+        for index in search_state.first..self.answered.len() {
+            let operation = self.answered[index];
             if operation.start > end {
                 break;
             }
-            if point.beyond.binary_search(&at).is_err() {
+            if search_state.out_of_order.binary_search(&index).is_err() {
                 end = end.min(operation.end.unwrap_or(u64::MAX));
-                next.extend(self.point_after(point, at));
+                successors.extend(self.state_after(search_state, index));
             }
         }
-        for (at, operation) in self.unknown.iter().enumerate() {
+
+        for (index, operation) in self.unknown.iter().enumerate() {
             if operation.start > end {
                 break;
             }
-            if let Err(place) = point.unknown.binary_search(&at) {
-                let (state, _) = carry_out(&operation.request, &point.state);
-                if state != point.state {
-                    let mut point = point.clone();
-                    point.unknown.insert(place, at);
-                    point.state = state;
-                    next.push(point);
+            if let Err(position) = search_state.unknown.binary_search(&index) {
+                let (state, _) = execute(&operation.request, &search_state.state);
+                if state != search_state.state {
+                    let mut search_state = search_state.clone();
+                    search_state.unknown.insert(position, index);
+                    search_state.state = state;
+                    successors.push(search_state);
                 }
             }
         }
-        next
+        successors
     }
 
-    /// The point after a completed operation, if its response matches the state.
-    fn point_after(&self, point: &Point, at: usize) -> Option<Point> {
-        let Outcome::Done(response) = &self.answered[at].outcome else {
+    /// The search state after a completed operation, if its response matches the state of the key.
+    fn state_after(&self, search_state: &SearchState, index: usize) -> Option<SearchState> {
+        let Outcome::Done(response) = &self.answered[index].outcome else {
             return None;
         };
-        let (state, answer) = carry_out(&self.answered[at].request, &point.state);
-        if answer != KeyResponse::of(&response.kind) {
+        let (state, expected) = execute(&self.answered[index].request, &search_state.state);
+        if expected != KeyResponse::new(&response.kind) {
             return None;
         }
-        let mut point = Point {
+        let mut search_state = SearchState {
             state,
-            ..point.clone()
+            ..search_state.clone()
         };
-        if let Err(place) = point.beyond.binary_search(&at) {
-            point.beyond.insert(place, at);
+        if let Err(position) = search_state.out_of_order.binary_search(&index) {
+            search_state.out_of_order.insert(position, index);
         }
-        while point.beyond.first() == Some(&point.first) {
-            point.beyond.remove(0);
-            point.first += 1;
+        while search_state.out_of_order.first() == Some(&search_state.first) {
+            search_state.out_of_order.remove(0);
+            search_state.first += 1;
         }
-        Some(point)
+        Some(search_state)
     }
 }
 
@@ -258,27 +259,27 @@ enum KeyResponse {
 }
 
 impl KeyResponse {
-    fn of(kind: &ResponseKind) -> Self {
+    fn new(kind: &ResponseKind) -> Self {
         match kind {
             ResponseKind::Range { kvs, count, .. } => {
-                Self::Keys(kvs.first().map(Value::of), *count)
+                Self::Keys(kvs.first().map(Value::new), *count)
             }
-            ResponseKind::Put { prev } => Self::Put(prev.as_ref().map(Value::of)),
+            ResponseKind::Put { prev } => Self::Put(prev.as_ref().map(Value::new)),
             ResponseKind::Delete { deleted, prevs } => {
-                Self::Deleted(*deleted, prevs.first().map(Value::of))
+                Self::Deleted(*deleted, prevs.first().map(Value::new))
             }
             ResponseKind::Txn(result) => {
-                let answers = result.responses.iter().map(Self::of);
-                Self::Txn(result.succeeded, answers.collect())
+                let responses = result.responses.iter().map(Self::new);
+                Self::Txn(result.succeeded, responses.collect())
             }
             ResponseKind::Nothing => Self::Nothing,
         }
     }
 }
 
-fn carry_out(request: &Request, state: &State) -> (State, KeyResponse) {
+fn execute(request: &Request, state: &State) -> (State, KeyResponse) {
     let mut state = state.clone();
-    let answer = match request {
+    let response = match request {
         Request::Range { count_only, .. } => range(*count_only, &state),
         Request::Put {
             value,
@@ -292,24 +293,26 @@ fn carry_out(request: &Request, state: &State) -> (State, KeyResponse) {
             let passes = |compare: &Compare| passes_compare(compare, kv.as_ref());
             let succeeded = txn.compares.iter().all(passes);
             let ops = if succeeded { &txn.then } else { &txn.otherwise };
-            let answers = ops.iter().map(|op| match op {
-                TxnOp::Range { count_only, .. } => range(*count_only, &state),
-                TxnOp::Put {
-                    value,
-                    lease,
-                    prev_kv,
-                    ..
-                } => put(value, *lease, *prev_kv, &mut state),
-                TxnOp::Delete { prev_kv, .. } => delete(*prev_kv, &mut state),
-            });
-            let answers = answers.collect();
-            KeyResponse::Txn(succeeded, answers)
+            let responses = ops
+                .iter()
+                .map(|op| match op {
+                    TxnOp::Range { count_only, .. } => range(*count_only, &state),
+                    TxnOp::Put {
+                        value,
+                        lease,
+                        prev_kv,
+                        ..
+                    } => put(value, *lease, *prev_kv, &mut state),
+                    TxnOp::Delete { prev_kv, .. } => delete(*prev_kv, &mut state),
+                })
+                .collect();
+            KeyResponse::Txn(succeeded, responses)
         }
         Request::Compact { .. } | Request::LeaseGrant { .. } | Request::LeaseRevoke { .. } => {
             KeyResponse::Nothing
         }
     };
-    (state, answer)
+    (state, response)
 }
 
 fn range(count_only: bool, state: &State) -> KeyResponse {

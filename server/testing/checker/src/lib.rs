@@ -1,4 +1,5 @@
-//! Records what clients and watchers saw, and checks whether etcd could have produced it.
+//! The consistency checker: decides whether etcd could have produced the responses and watch events that clients
+//! recorded. It checks linearizability and the guarantees of watches.
 //!
 //! Owns: the format of a recorded run ([`History`]), a small model of etcd's keys with their full history, and the
 //! checks. The main one, [`check`], is guided by revisions. etcd numbers its writes and puts a revision into each

@@ -24,22 +24,23 @@ impl<'a> Log<'a> {
             base: base.revision,
             model: Model::new(base),
         };
-        for (at, event) in events.iter().enumerate() {
-            log.push(at, event)?;
+        for (index, event) in events.iter().enumerate() {
+            log.push(index, event)?;
         }
         log.starts.push(events.len());
         Ok(log)
     }
 
-    fn push(&mut self, at: usize, event: &Event) -> Result<(), Violation> {
+    fn push(&mut self, index: usize, event: &Event) -> Result<(), Violation> {
         let revision = event.kv.mod_revision;
-        let broken = |problem: String| Violation::BrokenLog { revision, problem };
+        let broken_log = |problem: String| Violation::BrokenLog { revision, problem };
         let newest = self.base + self.starts.len() as i64;
         if revision == newest + 1 {
-            self.starts.push(at);
+            self.starts.push(index);
         } else if revision != newest || self.starts.is_empty() {
-            return Err(broken(format!("it follows {newest}")));
+            return Err(broken_log(format!("it follows {newest}")));
         }
+
         let before = self.model.newest(&event.kv.key);
         let expected = match event.kind {
             EventKind::Put => KeyValue {
@@ -48,7 +49,7 @@ impl<'a> Log<'a> {
                 ..event.kv.clone()
             },
             EventKind::Delete if before.is_none() => {
-                return Err(broken(format!("{event:?} deletes what is not there")));
+                return Err(broken_log(format!("{event:?} deletes what is not there")));
             }
             EventKind::Delete => KeyValue {
                 key: event.kv.key.clone(),
@@ -56,11 +57,12 @@ impl<'a> Log<'a> {
                 ..KeyValue::default()
             },
         };
+
         if event.kv != expected {
-            return Err(broken(format!("{event:?} should have {expected:?}")));
+            return Err(broken_log(format!("{event:?} should have {expected:?}")));
         }
         if event.prev.is_some() && event.prev.as_ref() != before {
-            return Err(broken(format!("{event:?} comes after {before:?}")));
+            return Err(broken_log(format!("{event:?} comes after {before:?}")));
         }
         self.model.push(event);
         Ok(())
@@ -84,17 +86,17 @@ impl<'a> Log<'a> {
         if revision <= self.base || revision > self.last() {
             return &[];
         }
-        let at = (revision - self.base - 1) as usize;
-        &self.events[self.starts[at]..self.starts[at + 1]]
+        let index = (revision - self.base - 1) as usize;
+        &self.events[self.starts[index]..self.starts[index + 1]]
     }
 }
 
 /// Whether the events are equal, ignoring their previous values.
-pub(crate) fn are_same_events(one: &[Event], other: &[Event]) -> bool {
-    let pairs = one.iter().zip(other);
-    one.len() == other.len()
-        && pairs
-            .into_iter()
+pub(crate) fn are_same_events(first: &[Event], second: &[Event]) -> bool {
+    first.len() == second.len()
+        && first
+            .iter()
+            .zip(second)
             .all(|(a, b)| a.kind == b.kind && a.kv == b.kv)
 }
 
@@ -104,11 +106,11 @@ pub(crate) fn are_same_events(one: &[Event], other: &[Event]) -> bool {
 /// [`Violation::WatchWrongEvent`] if two watchers received different events for one revision.
 pub fn log_of(watches: &[WatchRecord]) -> Result<Vec<Event>, Violation> {
     let mut log: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
-    let of_all = |watch: &&WatchRecord| watch.keys == KeyRange::all();
+    let watches_all_keys = |watch: &&WatchRecord| watch.keys == KeyRange::all();
     for (watcher, watch) in watches
         .iter()
         .enumerate()
-        .filter(|(_, watch)| of_all(watch))
+        .filter(|(_, watch)| watches_all_keys(watch))
     {
         for response in &watch.responses {
             let WatchReport::Events(events) = &response.report else {

@@ -55,7 +55,7 @@ impl Model {
 
     /// A key at a revision.
     pub fn get(&self, key: &[u8], revision: i64) -> Option<&KeyValue> {
-        version(self.keys.get(key)?, revision)
+        value_at(self.keys.get(key)?, revision)
     }
 
     /// The keys of a range at a revision, in order.
@@ -64,46 +64,49 @@ impl Model {
             return self.get(&keys.key, revision).into_iter().collect();
         }
         let from = self.keys.range(keys.key.clone()..);
-        let within = from.take_while(|(key, _)| keys.contains(key));
-        within
-            .filter_map(|(_, versions)| version(versions, revision))
+        from.take_while(|(key, _)| keys.contains(key))
+            .filter_map(|(_, versions)| value_at(versions, revision))
             .collect()
     }
 
     /// The keys that are attached to a lease at a revision, in order.
     pub fn attached_keys(&self, lease: i64, revision: i64) -> Vec<&KeyValue> {
-        let keys = self.leases.get(&lease).into_iter().flatten();
-        let found = keys.filter_map(|key| self.get(key, revision));
-        found.filter(|kv| kv.lease == lease).collect()
+        self.leases
+            .get(&lease)
+            .into_iter()
+            .flatten()
+            .filter_map(|key| self.get(key, revision))
+            .filter(|kv| kv.lease == lease)
+            .collect()
     }
 
     /// Executes a request on the state at revision `before`. Returns its response and its events.
-    pub fn carry_out(&self, request: &Request, before: i64) -> (ResponseKind, Vec<Event>) {
-        let mut step = Step {
+    pub fn execute(&self, request: &Request, before: i64) -> (ResponseKind, Vec<Event>) {
+        let mut execution = Execution {
             model: self,
             before,
             changed: BTreeMap::new(),
             events: Vec::new(),
         };
-        let kind = step.request(request);
-        (kind, step.events)
+        let kind = execution.request(request);
+        (kind, execution.events)
     }
 }
 
-fn version(versions: &[Version], revision: i64) -> Option<&KeyValue> {
-    let behind = versions.partition_point(|version| version.revision <= revision);
-    versions[..behind].last()?.kv.as_ref()
+fn value_at(versions: &[Version], revision: i64) -> Option<&KeyValue> {
+    let count = versions.partition_point(|version| version.revision <= revision);
+    versions[..count].last()?.kv.as_ref()
 }
 
 /// A request in progress: a state, and the changes so far.
-struct Step<'a> {
+struct Execution<'a> {
     model: &'a Model,
     before: i64,
     changed: BTreeMap<Bytes, Option<KeyValue>>,
     events: Vec<Event>,
 }
 
-impl Step<'_> {
+impl Execution<'_> {
     fn request(&mut self, request: &Request) -> ResponseKind {
         match request {
             Request::Range {
@@ -132,15 +135,19 @@ impl Step<'_> {
     }
 
     fn current(&self, keys: &KeyRange) -> Vec<KeyValue> {
-        let old = self.model.range(keys, self.before).into_iter();
-        let mut found: BTreeMap<&[u8], &KeyValue> = old.map(|kv| (&kv.key[..], kv)).collect();
+        let mut kvs: BTreeMap<&[u8], &KeyValue> = self
+            .model
+            .range(keys, self.before)
+            .into_iter()
+            .map(|kv| (&kv.key[..], kv))
+            .collect();
         for (key, kv) in self.changed.iter().filter(|(key, _)| keys.contains(key)) {
             match kv {
-                Some(kv) => found.insert(key, kv),
-                None => found.remove(&key[..]),
+                Some(kv) => kvs.insert(key, kv),
+                None => kvs.remove(&key[..]),
             };
         }
-        found.into_values().cloned().collect()
+        kvs.into_values().cloned().collect()
     }
 
     fn range(&self, keys: &KeyRange, limit: i64, revision: i64, count_only: bool) -> ResponseKind {
@@ -185,13 +192,13 @@ impl Step<'_> {
     }
 
     fn delete(&mut self, keys: &KeyRange, prev_kv: bool) -> ResponseKind {
-        let found = self.current(keys);
-        for kv in &found {
+        let kvs = self.current(keys);
+        for kv in &kvs {
             self.remove(kv.clone());
         }
         ResponseKind::Delete {
-            deleted: found.len() as i64,
-            prevs: if prev_kv { found } else { Vec::new() },
+            deleted: kvs.len() as i64,
+            prevs: if prev_kv { kvs } else { Vec::new() },
         }
     }
 
@@ -210,14 +217,14 @@ impl Step<'_> {
 
     fn txn(&mut self, txn: &Txn) -> ResponseKind {
         let succeeded = txn.compares.iter().all(|compare| {
-            let found = self.current(&compare.keys);
-            match &found[..] {
+            let kvs = self.current(&compare.keys);
+            match &kvs[..] {
                 [] => passes_compare(compare, None),
-                found => found.iter().all(|kv| passes_compare(compare, Some(kv))),
+                kvs => kvs.iter().all(|kv| passes_compare(compare, Some(kv))),
             }
         });
         let ops = if succeeded { &txn.then } else { &txn.otherwise };
-        let carry_out = |op: &TxnOp| match op {
+        let execute = |op: &TxnOp| match op {
             TxnOp::Range {
                 keys,
                 limit,
@@ -232,7 +239,7 @@ impl Step<'_> {
             } => self.put(key, value, *lease, *prev_kv),
             TxnOp::Delete { keys, prev_kv } => self.delete(keys, *prev_kv),
         };
-        let responses = ops.iter().map(carry_out).collect();
+        let responses = ops.iter().map(execute).collect();
         ResponseKind::Txn(TxnResult {
             succeeded,
             responses,
@@ -242,16 +249,16 @@ impl Step<'_> {
 
 /// Whether a key passes a comparison. A missing key counts as all zeros, and has no value.
 pub(crate) fn passes_compare(compare: &Compare, kv: Option<&KeyValue>) -> bool {
-    let number = |of: fn(&KeyValue) -> i64, target: &i64| kv.map_or(0, of).cmp(target);
+    let compare_field = |field: fn(&KeyValue) -> i64, target: &i64| kv.map_or(0, field).cmp(target);
     let ordering = match &compare.target {
         Target::Value(value) => match kv {
             Some(kv) => kv.value.cmp(value),
             None => return false,
         },
-        Target::Version(target) => number(|kv| kv.version, target),
-        Target::CreateRevision(target) => number(|kv| kv.create_revision, target),
-        Target::ModRevision(target) => number(|kv| kv.mod_revision, target),
-        Target::Lease(target) => number(|kv| kv.lease, target),
+        Target::Version(target) => compare_field(|kv| kv.version, target),
+        Target::CreateRevision(target) => compare_field(|kv| kv.create_revision, target),
+        Target::ModRevision(target) => compare_field(|kv| kv.mod_revision, target),
+        Target::Lease(target) => compare_field(|kv| kv.lease, target),
     };
     match compare.comparison {
         Comparison::Equal => ordering.is_eq(),

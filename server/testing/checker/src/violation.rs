@@ -41,7 +41,7 @@ pub enum Violation {
     },
     /// A response has a revision that never existed.
     #[error("an answer from revision {revision}, and the last one is {last}: {operation}")]
-    NeverWas {
+    UnknownRevision {
         /// The operation with its response.
         operation: String,
         /// Its revision.
@@ -143,7 +143,7 @@ pub enum Violation {
     },
     /// The search by keys does not support this operation.
     #[error("the search by keys cannot judge {operation}")]
-    Unsuited {
+    Unsupported {
         /// The operation.
         operation: String,
     },

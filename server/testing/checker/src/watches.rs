@@ -14,7 +14,7 @@ pub(crate) fn check(
     summary: &mut Summary,
 ) -> Result<(), Violation> {
     for (id, watch) in history.watches.iter().enumerate() {
-        let of_its_keys = log
+        let watched_events = log
             .events()
             .iter()
             .filter(|event| watch.keys.contains(&event.kv.key));
@@ -23,13 +23,13 @@ pub(crate) fn check(
             watch,
             log,
             compactions,
-            wanted: of_its_keys.collect(),
-            place: 0,
+            expected_events: watched_events.collect(),
+            response_index: 0,
             session: Session::default(),
         };
-        for (place, response) in watch.responses.iter().enumerate() {
-            watcher.place = place;
-            watcher.response(response, summary)?;
+        for (response_index, response) in watch.responses.iter().enumerate() {
+            watcher.response_index = response_index;
+            watcher.check_response(response, summary)?;
         }
         watcher.finish()?;
     }
@@ -39,11 +39,11 @@ pub(crate) fn check(
 /// A watcher from one creation to the next.
 #[derive(Default)]
 struct Session {
-    runs: bool,
+    is_active: bool,
     /// Its first revision.
     from: i64,
-    /// The index of the next expected event in `wanted`.
-    at: usize,
+    /// The index of the next expected event in `expected_events`.
+    position: usize,
     /// No further event may have a lower revision.
     next: i64,
 }
@@ -54,26 +54,27 @@ struct Watcher<'a> {
     log: &'a Log<'a>,
     compactions: &'a Compactions,
     /// The events of its keys.
-    wanted: Vec<&'a Event>,
+    expected_events: Vec<&'a Event>,
     /// The index of the response that is being checked.
-    place: usize,
+    response_index: usize,
     session: Session,
 }
 
 impl Watcher<'_> {
-    fn response(
+    fn check_response(
         &mut self,
         response: &WatchResponse,
         summary: &mut Summary,
     ) -> Result<(), Violation> {
         let revision = response.revision;
         if revision > self.log.last() {
-            return Err(Violation::NeverWas {
+            return Err(Violation::UnknownRevision {
                 operation: format!("watcher {}: {response:?}", self.id),
                 revision,
                 last: self.log.last(),
             });
         }
+
         match &response.report {
             WatchReport::Created { from } => {
                 let from = match from {
@@ -81,10 +82,10 @@ impl Watcher<'_> {
                     from => *from,
                 };
                 self.session = Session {
-                    runs: true,
+                    is_active: true,
                     from,
-                    at: self
-                        .wanted
+                    position: self
+                        .expected_events
                         .partition_point(|event| event.kv.mod_revision < from),
                     next: from,
                 };
@@ -92,16 +93,17 @@ impl Watcher<'_> {
             }
             WatchReport::Events(events) => {
                 summary.events += events.len();
-                self.events(response, events)
+                self.check_events(response, events)
             }
             WatchReport::Progress => {
                 summary.progress += 1;
-                self.progress(revision)
+                self.check_progress(revision)
             }
             WatchReport::Compacted { compact_revision } => {
                 let possible = self.compactions.possibly_compacted(response.at);
-                let (next, compacted) = (self.session.next, *compact_revision);
-                self.session.runs = false;
+                let next = self.session.next;
+                let compacted = *compact_revision;
+                self.session.is_active = false;
                 if compacted <= possible && next < compacted {
                     Ok(())
                 } else {
@@ -113,19 +115,24 @@ impl Watcher<'_> {
                 }
             }
             WatchReport::Ended => {
-                self.session.runs = false;
+                self.session.is_active = false;
                 Ok(())
             }
         }
     }
 
-    fn events(&mut self, response: &WatchResponse, events: &[Event]) -> Result<(), Violation> {
+    fn check_events(
+        &mut self,
+        response: &WatchResponse,
+        events: &[Event],
+    ) -> Result<(), Violation> {
         for event in events {
-            self.event(response, event)?;
+            self.check_event(response, event)?;
         }
         let Some(last) = events.last() else {
             return Ok(());
         };
+
         let event_revision = last.kv.mod_revision;
         if response.revision < event_revision {
             return Err(Violation::WatchOldHeader {
@@ -134,7 +141,7 @@ impl Watcher<'_> {
                 event_revision,
             });
         }
-        match self.wanted.get(self.session.at) {
+        match self.expected_events.get(self.session.position) {
             Some(event) if event.kv.mod_revision == event_revision => Err(Violation::WatchSplit {
                 watcher: self.id,
                 revision: event_revision,
@@ -143,17 +150,17 @@ impl Watcher<'_> {
         }
     }
 
-    fn event(&mut self, response: &WatchResponse, event: &Event) -> Result<(), Violation> {
-        let expected = self.wanted.get(self.session.at).copied();
+    fn check_event(&mut self, response: &WatchResponse, event: &Event) -> Result<(), Violation> {
+        let expected = self.expected_events.get(self.session.position).copied();
         let is_expected = |expected: &Event| {
             expected.kv.mod_revision == event.kv.mod_revision && expected.kv.key == event.kv.key
         };
         match expected.filter(|expected| is_expected(expected)) {
-            Some(expected) if self.session.runs => {
+            Some(expected) if self.session.is_active => {
                 if expected.kv != event.kv || expected.kind != event.kind {
                     return Err(self.wrong_event(event));
                 }
-                self.session.at += 1;
+                self.session.position += 1;
                 self.session.next = event.kv.mod_revision + 1;
                 self.check_previous(response, event)
             }
@@ -163,24 +170,29 @@ impl Watcher<'_> {
 
     /// Classifies an event that is not the expected one.
     fn classify_unexpected(&self, event: &Event, expected: Option<&Event>) -> Violation {
-        let (watcher, session) = (self.id, &self.session);
-        let (revision, text) = (event.kv.mod_revision, format!("{event:?}"));
-        if !session.runs || revision < session.from || !self.watch.keys.contains(&event.kv.key) {
+        let watcher = self.id;
+        let session = &self.session;
+        let revision = event.kv.mod_revision;
+        let text = format!("{event:?}");
+        if !session.is_active || revision < session.from || !self.watch.keys.contains(&event.kv.key)
+        {
             return Violation::WatchUnwanted {
                 watcher,
                 event: text,
             };
         }
-        let is_same = |one: &&Event| one.kind == event.kind && one.kv == event.kv;
-        let Some(place) = self.wanted.iter().position(is_same) else {
+
+        let is_same = |other: &&Event| other.kind == event.kind && other.kv == event.kv;
+        let Some(position) = self.expected_events.iter().position(is_same) else {
             return self.wrong_event(event);
         };
-        let Some(expected) = expected.filter(|_| place >= session.at) else {
+        let Some(expected) = expected.filter(|_| position >= session.position) else {
             return Violation::WatchDuplicate {
                 watcher,
                 event: text,
             };
         };
+
         // The violation depends on whether the skipped event arrives later.
         if !self.comes_later(expected) {
             Violation::WatchGap {
@@ -201,13 +213,13 @@ impl Watcher<'_> {
 
     /// Whether an event is in this response, or in a later one of this session.
     fn comes_later(&self, event: &Event) -> bool {
-        let rest = self.watch.responses[self.place..].iter();
-        let rest = rest.take_while(|one| !matches!(one.report, WatchReport::Created { .. }));
-        let received = rest.filter_map(|response| match &response.report {
-            WatchReport::Events(events) => Some(events),
-            _ => None,
-        });
-        received
+        self.watch.responses[self.response_index..]
+            .iter()
+            .take_while(|other| !matches!(other.report, WatchReport::Created { .. }))
+            .filter_map(|response| match &response.report {
+                WatchReport::Events(events) => Some(events),
+                _ => None,
+            })
             .flatten()
             .any(|later| later.kind == event.kind && later.kv == event.kv)
     }
@@ -223,8 +235,11 @@ impl Watcher<'_> {
     /// The previous state must be correct. It may be missing only if it may be compacted.
     fn check_previous(&self, response: &WatchResponse, event: &Event) -> Result<(), Violation> {
         let revision = event.kv.mod_revision;
-        let before = self.log.model.get(&event.kv.key, revision - 1);
-        let expected = before.filter(|_| self.watch.prev_kv);
+        let expected = self
+            .log
+            .model
+            .get(&event.kv.key, revision - 1)
+            .filter(|_| self.watch.prev_kv);
         let compacted = self.compactions.possibly_compacted(response.at) >= revision;
         if event.prev.as_ref() == expected || (event.prev.is_none() && compacted) {
             return Ok(());
@@ -236,8 +251,8 @@ impl Watcher<'_> {
         })
     }
 
-    fn progress(&mut self, revision: i64) -> Result<(), Violation> {
-        let next = self.wanted.get(self.session.at);
+    fn check_progress(&mut self, revision: i64) -> Result<(), Violation> {
+        let next = self.expected_events.get(self.session.position);
         if let Some(missing) = next.filter(|event| event.kv.mod_revision <= revision) {
             return Err(Violation::WatchEarlyProgress {
                 watcher: self.id,
@@ -251,7 +266,7 @@ impl Watcher<'_> {
 
     /// The revision that the recorder waited for must have arrived.
     fn finish(&self) -> Result<(), Violation> {
-        let next = self.wanted.get(self.session.at);
+        let next = self.expected_events.get(self.session.position);
         match next.filter(|event| event.kv.mod_revision <= self.watch.reached) {
             Some(missing) => Err(Violation::WatchGap {
                 watcher: self.id,

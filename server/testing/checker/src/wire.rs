@@ -49,38 +49,36 @@ pub fn to_delete(keys: &KeyRange, prev_kv: bool) -> DeleteRangeRequest {
 
 /// The request for a transaction.
 pub fn to_txn(txn: &Txn) -> TxnRequest {
-    let ops = |ops: &[TxnOp]| {
-        let ops = ops.iter().map(|op| {
-            let request = match op {
-                TxnOp::Range {
-                    keys,
-                    limit,
-                    revision,
-                    count_only,
-                } => {
-                    let range = to_range(keys, *limit, *revision, *count_only);
-                    request_op::Request::RequestRange(range)
-                }
-                TxnOp::Put {
-                    key,
-                    value,
-                    lease,
-                    prev_kv,
-                } => request_op::Request::RequestPut(to_put(key, value, *lease, *prev_kv)),
-                TxnOp::Delete { keys, prev_kv } => {
-                    request_op::Request::RequestDeleteRange(to_delete(keys, *prev_kv))
-                }
-            };
-            RequestOp {
-                request: Some(request),
-            }
-        });
-        ops.collect()
-    };
     TxnRequest {
         compare: txn.compares.iter().map(to_compare).collect(),
-        success: ops(&txn.then),
-        failure: ops(&txn.otherwise),
+        success: txn.then.iter().map(to_op).collect(),
+        failure: txn.otherwise.iter().map(to_op).collect(),
+    }
+}
+
+fn to_op(op: &TxnOp) -> RequestOp {
+    let request = match op {
+        TxnOp::Range {
+            keys,
+            limit,
+            revision,
+            count_only,
+        } => {
+            let range = to_range(keys, *limit, *revision, *count_only);
+            request_op::Request::RequestRange(range)
+        }
+        TxnOp::Put {
+            key,
+            value,
+            lease,
+            prev_kv,
+        } => request_op::Request::RequestPut(to_put(key, value, *lease, *prev_kv)),
+        TxnOp::Delete { keys, prev_kv } => {
+            request_op::Request::RequestDeleteRange(to_delete(keys, *prev_kv))
+        }
+    };
+    RequestOp {
+        request: Some(request),
     }
 }
 
@@ -122,19 +120,19 @@ fn keys(key: &Bytes, end: &Bytes) -> KeyRange {
 ///
 /// # Panics
 /// If it has an option that a history cannot hold.
-pub fn of_range_request(r: &RangeRequest) -> Request {
-    let keys = keys(&r.key, &r.range_end);
+pub fn from_range_request(request: &RangeRequest) -> Request {
+    let keys = keys(&request.key, &request.range_end);
     let plain = RangeRequest {
-        serializable: r.serializable,
-        ..to_range(&keys, r.limit, r.revision, r.count_only)
+        serializable: request.serializable,
+        ..to_range(&keys, request.limit, request.revision, request.count_only)
     };
-    assert_eq!(*r, plain, "a range that cannot be recorded");
+    assert_eq!(*request, plain, "a range that cannot be recorded");
     Request::Range {
         keys,
-        limit: r.limit,
-        revision: r.revision,
-        serializable: r.serializable,
-        count_only: r.count_only,
+        limit: request.limit,
+        revision: request.revision,
+        serializable: request.serializable,
+        count_only: request.count_only,
     }
 }
 
@@ -142,28 +140,29 @@ pub fn of_range_request(r: &RangeRequest) -> Request {
 ///
 /// # Panics
 /// If it has an option or a nested transaction, which a history cannot hold.
-pub fn of_txn_request(r: &TxnRequest) -> Txn {
+pub fn from_txn_request(request: &TxnRequest) -> Txn {
     use compare::{CompareResult, TargetUnion};
-    let of_op = |op: &RequestOp| match op.request.as_ref()? {
-        request_op::Request::RequestRange(r) => Some(TxnOp::Range {
-            keys: keys(&r.key, &r.range_end),
-            limit: r.limit,
-            revision: r.revision,
-            count_only: r.count_only,
+    let from_op = |op: &RequestOp| match op.request.as_ref()? {
+        request_op::Request::RequestRange(range) => Some(TxnOp::Range {
+            keys: keys(&range.key, &range.range_end),
+            limit: range.limit,
+            revision: range.revision,
+            count_only: range.count_only,
         }),
-        request_op::Request::RequestPut(r) => Some(TxnOp::Put {
-            key: r.key.clone(),
-            value: r.value.clone(),
-            lease: r.lease,
-            prev_kv: r.prev_kv,
+        request_op::Request::RequestPut(put) => Some(TxnOp::Put {
+            key: put.key.clone(),
+            value: put.value.clone(),
+            lease: put.lease,
+            prev_kv: put.prev_kv,
         }),
-        request_op::Request::RequestDeleteRange(r) => Some(TxnOp::Delete {
-            keys: keys(&r.key, &r.range_end),
-            prev_kv: r.prev_kv,
+        request_op::Request::RequestDeleteRange(delete) => Some(TxnOp::Delete {
+            keys: keys(&delete.key, &delete.range_end),
+            prev_kv: delete.prev_kv,
         }),
         request_op::Request::RequestTxn(_) => None,
     };
-    let of_compare = |compare: &Compare| {
+
+    let from_compare = |compare: &Compare| {
         Some(crate::Compare {
             keys: keys(&compare.key, &compare.range_end),
             comparison: match compare.result() {
@@ -181,36 +180,41 @@ pub fn of_txn_request(r: &TxnRequest) -> Txn {
             },
         })
     };
+
     let txn = Txn {
-        compares: r.compare.iter().filter_map(of_compare).collect(),
-        then: r.success.iter().filter_map(of_op).collect(),
-        otherwise: r.failure.iter().filter_map(of_op).collect(),
+        compares: request.compare.iter().filter_map(from_compare).collect(),
+        then: request.success.iter().filter_map(from_op).collect(),
+        otherwise: request.failure.iter().filter_map(from_op).collect(),
     };
-    assert_eq!(*r, to_txn(&txn), "a transaction that cannot be recorded");
+    assert_eq!(
+        *request,
+        to_txn(&txn),
+        "a transaction that cannot be recorded"
+    );
     txn
 }
 
 /// Converts the response to a range.
-pub fn of_range(response: RangeResponse) -> ResponseKind {
+pub fn from_range(response: RangeResponse) -> ResponseKind {
     ResponseKind::Range {
-        kvs: response.kvs.into_iter().map(of_kv).collect(),
+        kvs: response.kvs.into_iter().map(from_kv).collect(),
         more: response.more,
         count: response.count,
     }
 }
 
 /// Converts the response to a put.
-pub fn of_put(response: PutResponse) -> ResponseKind {
+pub fn from_put(response: PutResponse) -> ResponseKind {
     ResponseKind::Put {
-        prev: response.prev_kv.map(of_kv),
+        prev: response.prev_kv.map(from_kv),
     }
 }
 
 /// Converts the response to a delete.
-pub fn of_delete(response: DeleteRangeResponse) -> ResponseKind {
+pub fn from_delete(response: DeleteRangeResponse) -> ResponseKind {
     ResponseKind::Delete {
         deleted: response.deleted,
-        prevs: response.prev_kvs.into_iter().map(of_kv).collect(),
+        prevs: response.prev_kvs.into_iter().map(from_kv).collect(),
     }
 }
 
@@ -218,21 +222,21 @@ pub fn of_delete(response: DeleteRangeResponse) -> ResponseKind {
 ///
 /// # Panics
 /// If it contains a response that a recorded transaction cannot hold.
-pub fn of_txn(response: TxnResponse) -> ResponseKind {
-    let of_op = |op: ResponseOp| match op.response {
-        Some(response_op::Response::ResponseRange(range)) => of_range(range),
-        Some(response_op::Response::ResponsePut(put)) => of_put(put),
-        Some(response_op::Response::ResponseDeleteRange(delete)) => of_delete(delete),
+pub fn from_txn(response: TxnResponse) -> ResponseKind {
+    let from_op = |op: ResponseOp| match op.response {
+        Some(response_op::Response::ResponseRange(range)) => from_range(range),
+        Some(response_op::Response::ResponsePut(put)) => from_put(put),
+        Some(response_op::Response::ResponseDeleteRange(delete)) => from_delete(delete),
         other => panic!("no client asked for {other:?}"),
     };
     ResponseKind::Txn(TxnResult {
         succeeded: response.succeeded,
-        responses: response.responses.into_iter().map(of_op).collect(),
+        responses: response.responses.into_iter().map(from_op).collect(),
     })
 }
 
 /// Converts a key.
-pub fn of_kv(kv: mvccpb::KeyValue) -> KeyValue {
+pub fn from_kv(kv: mvccpb::KeyValue) -> KeyValue {
     KeyValue {
         key: kv.key,
         value: kv.value,
@@ -247,13 +251,13 @@ pub fn of_kv(kv: mvccpb::KeyValue) -> KeyValue {
 ///
 /// # Panics
 /// If the event has no key, which a valid event always has.
-pub fn of_watched(event: mvccpb::Event) -> Event {
+pub fn from_event(event: mvccpb::Event) -> Event {
     Event {
         kind: match event.r#type() {
             mvccpb::event::EventType::Put => EventKind::Put,
             mvccpb::event::EventType::Delete => EventKind::Delete,
         },
-        kv: of_kv(event.kv.expect("an event has a key")),
-        prev: event.prev_kv.map(of_kv),
+        kv: from_kv(event.kv.expect("an event has a key")),
+        prev: event.prev_kv.map(from_kv),
     }
 }

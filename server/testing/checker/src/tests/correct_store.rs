@@ -11,9 +11,9 @@ use crate::{
 };
 
 /// splitmix64.
-pub(crate) struct Dice(pub u64);
+pub(crate) struct Rng(pub u64);
 
-impl Dice {
+impl Rng {
     pub fn below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -71,40 +71,47 @@ impl Store {
         }
     }
 
-    pub fn do_it(&mut self, request: &Request) -> Response {
-        let next = self.revision + 1;
-        let events = self.log.len();
+    pub fn apply(&mut self, request: &Request) -> Response {
+        let next_revision = self.revision + 1;
+        let events_before = self.log.len();
         let kind = match request {
             Request::Put { .. } | Request::Delete { .. } | Request::Range { .. } => {
-                self.one(request, next)
+                self.apply_single(request, next_revision)
             }
             Request::Txn(txn) => {
                 let [compare] = &txn.compares[..] else {
                     panic!("one comparison")
                 };
-                let found = self.keys.get(&compare.keys.key);
+                let stored = self.keys.get(&compare.keys.key);
                 let Target::ModRevision(target) = compare.target else {
                     panic!("of the mod revision")
                 };
-                let succeeded = found.map_or(0, |kv| kv.mod_revision) == target;
+                let succeeded = stored.map_or(0, |kv| kv.mod_revision) == target;
                 let ops = if succeeded { &txn.then } else { &txn.otherwise };
-                let responses = ops.iter().map(|op| self.one(&as_request(op), next));
+                let responses = ops
+                    .iter()
+                    .map(|op| self.apply_single(&as_request(op), next_revision));
                 ResponseKind::Txn(TxnResult {
                     succeeded,
                     responses: responses.collect(),
                 })
             }
             Request::LeaseRevoke { id } => {
-                let keys = self.keys.values().filter(|kv| kv.lease == *id);
-                let keys: Vec<Bytes> = keys.map(|kv| kv.key.clone()).collect();
-                keys.iter().for_each(|key| self.remove(key, next));
+                let keys: Vec<Bytes> = self
+                    .keys
+                    .values()
+                    .filter(|kv| kv.lease == *id)
+                    .map(|kv| kv.key.clone())
+                    .collect();
+                keys.iter().for_each(|key| self.remove(key, next_revision));
                 ResponseKind::Nothing
             }
             Request::LeaseGrant { .. } | Request::Compact { .. } => ResponseKind::Nothing,
         };
-        if self.log.len() > events {
-            self.revision = next;
-            self.past.insert(next, self.keys.clone());
+
+        if self.log.len() > events_before {
+            self.revision = next_revision;
+            self.past.insert(next_revision, self.keys.clone());
         }
         Response {
             revision: self.revision,
@@ -125,7 +132,7 @@ impl Store {
         });
     }
 
-    fn one(&mut self, request: &Request, next: i64) -> ResponseKind {
+    fn apply_single(&mut self, request: &Request, next_revision: i64) -> ResponseKind {
         match request {
             Request::Put {
                 key,
@@ -137,8 +144,10 @@ impl Store {
                 let kv = KeyValue {
                     key: key.clone(),
                     value: value.clone(),
-                    create_revision: prev.as_ref().map_or(next, |prev| prev.create_revision),
-                    mod_revision: next,
+                    create_revision: prev
+                        .as_ref()
+                        .map_or(next_revision, |prev| prev.create_revision),
+                    mod_revision: next_revision,
                     version: prev.as_ref().map_or(0, |prev| prev.version) + 1,
                     lease: *lease,
                 };
@@ -153,12 +162,18 @@ impl Store {
                 }
             }
             Request::Delete { keys, prev_kv } => {
-                let found = self.keys.values().filter(|kv| keys.contains(&kv.key));
-                let found: Vec<KeyValue> = found.cloned().collect();
-                found.iter().for_each(|kv| self.remove(&kv.key, next));
+                let matching: Vec<KeyValue> = self
+                    .keys
+                    .values()
+                    .filter(|kv| keys.contains(&kv.key))
+                    .cloned()
+                    .collect();
+                matching
+                    .iter()
+                    .for_each(|kv| self.remove(&kv.key, next_revision));
                 ResponseKind::Delete {
-                    deleted: found.len() as i64,
-                    prevs: if *prev_kv { found } else { Vec::new() },
+                    deleted: matching.len() as i64,
+                    prevs: if *prev_kv { matching } else { Vec::new() },
                 }
             }
             Request::Range {
@@ -169,8 +184,11 @@ impl Store {
                 ..
             } => {
                 let state = self.past.get(revision).unwrap_or(&self.keys);
-                let found = state.values().filter(|kv| keys.contains(&kv.key));
-                let mut kvs: Vec<KeyValue> = found.cloned().collect();
+                let mut kvs: Vec<KeyValue> = state
+                    .values()
+                    .filter(|kv| keys.contains(&kv.key))
+                    .cloned()
+                    .collect();
                 let count = kvs.len() as i64;
                 let more = *limit > 0 && count > *limit && !count_only;
                 if *count_only {
@@ -215,36 +233,35 @@ fn as_request(op: &TxnOp) -> Request {
 }
 
 /// Clients send overlapping requests of all kinds. Some get no response.
-pub(crate) fn run(seed: u64, operations: u64) -> History {
-    let mut dice = Dice(seed);
+pub(crate) fn random_history(seed: u64, operations: u64) -> History {
+    let mut rng = Rng(seed);
     let mut store = Store::new();
     let mut history = History::default();
     let mut compacted = 0;
     for n in 0..operations {
         let now = 1000 + n * 100;
-        let request = request(&mut dice, &store, n, &mut compacted);
-        let start = now - dice.below(500).min(now);
-        let end = Some(now + 1 + dice.below(500));
-        let fate = dice.below(20);
-        let outcome = match fate {
-            0 => Outcome::Refused(Refusal::Other),
-            1 => Outcome::Unknown,
-            _ => Outcome::Done(store.do_it(&request)),
+        let request = random_request(&mut rng, &store, n, &mut compacted);
+        let start = now - rng.below(500).min(now);
+        let end = Some(now + 1 + rng.below(500));
+
+        // One request in 20 is refused, one is lost, and one is applied but loses its response.
+        let (end, outcome) = match rng.below(20) {
+            0 => (end, Outcome::Refused(Refusal::Other)),
+            1 => (end, Outcome::Unknown),
+            2 => {
+                store.apply(&request);
+                (None, Outcome::Unknown)
+            }
+            _ => (end, Outcome::Done(store.apply(&request))),
         };
-        if fate == 2 {
-            history.operations.push(Operation {
-                outcome: Outcome::Unknown,
-                ..operation(request, start, None, outcome)
-            });
-        } else {
-            history
-                .operations
-                .push(operation(request, start, end, outcome));
-        }
+        history
+            .operations
+            .push(operation(request, start, end, outcome));
     }
+
     history.log = store.log;
     history.watches = (0..6)
-        .map(|_| watch(&mut dice, &history, operations))
+        .map(|_| random_watch(&mut rng, &history, operations))
         .collect();
     history
 }
@@ -265,36 +282,41 @@ pub(crate) fn operation(
     }
 }
 
-fn request(dice: &mut Dice, store: &Store, n: u64, compacted: &mut i64) -> Request {
-    let name = |dice: &mut Dice| format!("k{}", dice.below(8));
-    let range = |dice: &mut Dice| match dice.below(3) {
+/// The only lease that clients use.
+const LEASE: i64 = 7;
+
+/// The `n`th request. A compaction raises `compacted`.
+fn random_request(rng: &mut Rng, store: &Store, n: u64, compacted: &mut i64) -> Request {
+    let name = |rng: &mut Rng| format!("k{}", rng.below(8));
+    let range = |rng: &mut Rng| match rng.below(3) {
         0 => KeyRange::all(),
-        1 => KeyRange::one(key(&name(dice))),
+        1 => KeyRange::one(key(&name(rng))),
         _ => KeyRange {
-            key: key(&name(dice)),
+            key: key(&name(rng)),
             end: key("k6"),
         },
     };
     let value = format!("v{n}");
-    match dice.below(12) {
+
+    match rng.below(12) {
         0..4 => Request::Put {
-            key: key(&name(dice)),
+            key: key(&name(rng)),
             value: key(&value),
-            lease: if dice.below(4) == 0 { 7 } else { 0 },
-            prev_kv: dice.below(2) == 0,
+            lease: if rng.below(4) == 0 { LEASE } else { 0 },
+            prev_kv: rng.below(2) == 0,
         },
         4 => Request::Delete {
-            keys: range(dice),
-            prev_kv: dice.below(2) == 0,
+            keys: range(rng),
+            prev_kv: rng.below(2) == 0,
         },
         5..7 => {
-            let name = name(dice);
+            let name = name(rng);
             let known = store.keys.get(&key(&name)).map_or(0, |kv| kv.mod_revision);
             Request::Txn(Txn {
                 compares: vec![Compare {
                     keys: KeyRange::one(key(&name)),
                     comparison: Comparison::Equal,
-                    target: Target::ModRevision(known - i64::from(dice.below(3) == 0)),
+                    target: Target::ModRevision(known - i64::from(rng.below(3) == 0)),
                 }],
                 then: vec![
                     TxnOp::Put {
@@ -324,38 +346,39 @@ fn request(dice: &mut Dice, store: &Store, n: u64, compacted: &mut i64) -> Reque
                 }],
             })
         }
-        7 if dice.below(10) == 0 => {
+        7 if rng.below(10) == 0 => {
             *compacted = *compacted + (store.revision - *compacted) / 2;
             Request::Compact {
                 revision: *compacted,
             }
         }
-        8 if dice.below(4) == 0 => Request::LeaseRevoke { id: 7 },
-        9 => Request::LeaseGrant { id: 7, ttl: 5 },
+        8 if rng.below(4) == 0 => Request::LeaseRevoke { id: LEASE },
+        9 => Request::LeaseGrant { id: LEASE, ttl: 5 },
         _ => Request::Range {
-            keys: range(dice),
-            limit: dice.below(4) as i64,
-            revision: match dice.below(3) {
-                0 => (*compacted).max(1) + dice.below(1 + store.revision as u64 / 4) as i64,
+            keys: range(rng),
+            limit: rng.below(4) as i64,
+            revision: match rng.below(3) {
+                0 => (*compacted).max(1) + rng.below(1 + store.revision as u64 / 4) as i64,
                 _ => 0,
             }
             .min(store.revision),
             serializable: false,
-            count_only: dice.below(4) == 0,
+            count_only: rng.below(4) == 0,
         },
     }
 }
 
 /// A watcher that receives all events after the run, a few revisions in each response, and is sometimes recreated.
-fn watch(dice: &mut Dice, history: &History, operations: u64) -> WatchRecord {
-    let keys = match dice.below(2) {
+fn random_watch(rng: &mut Rng, history: &History, operations: u64) -> WatchRecord {
+    let keys = match rng.below(2) {
         0 => KeyRange::all(),
         _ => KeyRange::one(key("k3")),
     };
-    let prev_kv = dice.below(2) == 0;
+    let prev_kv = rng.below(2) == 0;
     let last = history.log.last().map_or(1, |event| event.kv.mod_revision);
     let mut at = 2000 + operations * 100;
-    let mut next = 1 + dice.below(10) as i64;
+    let mut next = 1 + rng.below(10) as i64;
+
     let mut responses = vec![WatchResponse {
         at,
         revision: last,
@@ -369,12 +392,15 @@ fn watch(dice: &mut Dice, history: &History, operations: u64) -> WatchRecord {
             report,
         });
     };
+
     while next <= last {
-        let until = (next + dice.below(5) as i64).min(last);
-        let wanted = history.log.iter().filter(|event| {
-            (next..=until).contains(&event.kv.mod_revision) && keys.contains(&event.kv.key)
-        });
-        let events: Vec<Event> = wanted
+        let until = (next + rng.below(5) as i64).min(last);
+        let events: Vec<Event> = history
+            .log
+            .iter()
+            .filter(|event| {
+                (next..=until).contains(&event.kv.mod_revision) && keys.contains(&event.kv.key)
+            })
             .map(|event| Event {
                 prev: event.prev.clone().filter(|_| prev_kv),
                 ..event.clone()
@@ -383,11 +409,12 @@ fn watch(dice: &mut Dice, history: &History, operations: u64) -> WatchRecord {
         if !events.is_empty() {
             push(until, WatchReport::Events(events));
         }
+
         next = until + 1;
-        if dice.below(4) == 0 {
+        if rng.below(4) == 0 {
             push(until, WatchReport::Progress);
         }
-        if dice.below(6) == 0 {
+        if rng.below(6) == 0 {
             push(until, WatchReport::Ended);
             push(last, WatchReport::Created { from: next });
         }
@@ -401,9 +428,9 @@ fn watch(dice: &mut Dice, history: &History, operations: u64) -> WatchRecord {
 }
 
 #[test]
-fn what_an_honest_store_shows_passes() {
+fn histories_of_correct_store_pass() {
     for seed in 0..100 {
-        let history = run(seed, 300);
+        let history = random_history(seed, 300);
         let summary = check(&history).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         assert!(summary.writes > 50 && summary.events > 100, "{summary:?}");
         assert!(
@@ -414,23 +441,28 @@ fn what_an_honest_store_shows_passes() {
 }
 
 #[test]
-fn long_histories_take_little_time_and_memory() {
-    let summary = check(&run(1, 20_000)).unwrap();
+fn long_history_passes_quickly() {
+    let summary = check(&random_history(1, 20_000)).unwrap();
     assert!(summary.answered > 15_000, "{summary:?}");
 }
 
 #[test]
-fn watchers_of_all_keys_make_the_log() {
-    let history = run(3, 200);
-    let of_all = |watch: &&WatchRecord| watch.keys == KeyRange::all();
+fn watchers_of_all_keys_rebuild_the_log() {
+    let history = random_history(3, 200);
+    let watches_all_keys = |watch: &&WatchRecord| watch.keys == KeyRange::all();
     let log = log_of(&history.watches).unwrap();
-    let first = history.watches.iter().filter(of_all).map(|watch| {
-        let WatchReport::Created { from } = watch.responses[0].report else {
-            panic!("begins with its creation")
-        };
-        from
-    });
-    let first = first.min().unwrap();
+    let first = history
+        .watches
+        .iter()
+        .filter(watches_all_keys)
+        .map(|watch| {
+            let WatchReport::Created { from } = watch.responses[0].report else {
+                panic!("begins with its creation")
+            };
+            from
+        })
+        .min()
+        .unwrap();
     let expected = history
         .log
         .iter()
@@ -439,6 +471,6 @@ fn watchers_of_all_keys_make_the_log() {
     assert!(
         log.iter()
             .zip(expected)
-            .all(|(one, other)| one.kv == other.kv && one.kind == other.kind)
+            .all(|(merged, logged)| merged.kv == logged.kv && merged.kind == logged.kind)
     );
 }

@@ -1,34 +1,34 @@
 //! The search without a log.
 
-use super::correct_store::{Dice, Store, delete, get, key, operation, put};
+use super::correct_store::{Rng, Store, delete, get, key, operation, put};
 use crate::{
     Compare, Comparison, KeyRange, Operation, Outcome, Request, Response, ResponseKind, Target,
     Txn, TxnOp, TxnResult, Violation, check_keys,
 };
 
 /// Overlapping operations on a few keys. Some get no response, whether or not they were applied.
-fn run(seed: u64) -> Vec<Operation> {
-    let mut dice = Dice(seed);
+fn random_operations(seed: u64) -> Vec<Operation> {
+    let mut rng = Rng(seed);
     let mut store = Store::new();
     let mut operations = Vec::new();
     for n in 0..200 {
         let now = 1000 + n * 100;
-        let name = format!("k{}", dice.below(3));
-        let request = match dice.below(4) {
+        let name = format!("k{}", rng.below(3));
+        let request = match rng.below(4) {
             0 => put(&name, &format!("v{n}")),
             1 => delete(&name),
             _ => get(&name),
         };
-        let start = now - dice.below(400);
-        let end = now + 1 + dice.below(400);
-        operations.push(match dice.below(30) {
+        let start = now - rng.below(400);
+        let end = now + 1 + rng.below(400);
+        operations.push(match rng.below(30) {
             0 => operation(request, start, None, Outcome::Unknown),
             1 => {
-                store.do_it(&request);
+                store.apply(&request);
                 operation(request, start, None, Outcome::Unknown)
             }
             _ => {
-                let outcome = Outcome::Done(store.do_it(&request));
+                let outcome = Outcome::Done(store.apply(&request));
                 operation(request, start, Some(end), outcome)
             }
         });
@@ -36,7 +36,8 @@ fn run(seed: u64) -> Vec<Operation> {
     operations
 }
 
-fn read(value: Option<(&str, i64)>) -> Outcome {
+/// The outcome of a read that finds this value and version, or nothing.
+fn read_returning(value: Option<(&str, i64)>) -> Outcome {
     let kvs = value.map(|(value, version)| crate::KeyValue {
         key: key("a"),
         value: key(value),
@@ -54,11 +55,11 @@ fn done(kind: ResponseKind) -> Outcome {
     Outcome::Done(Response { revision: 0, kind })
 }
 
-fn written() -> Outcome {
+fn put_succeeded() -> Outcome {
     done(ResponseKind::Put { prev: None })
 }
 
-fn is_found(operations: &[Operation]) -> bool {
+fn is_rejected(operations: &[Operation]) -> bool {
     matches!(
         check_keys(operations),
         Err(Violation::NotLinearizable { .. })
@@ -66,68 +67,79 @@ fn is_found(operations: &[Operation]) -> bool {
 }
 
 #[test]
-fn honest_histories_have_an_order() {
+fn correct_histories_are_linearizable() {
     for seed in 0..50 {
-        assert_eq!(check_keys(&run(seed)).unwrap(), 200, "seed {seed}");
+        assert_eq!(
+            check_keys(&random_operations(seed)).unwrap(),
+            200,
+            "seed {seed}"
+        );
     }
 }
 
 #[test]
-fn changed_answers_are_found() {
-    let mut found = 0;
+fn altered_read_is_not_linearizable() {
+    let mut rejected = 0;
     for seed in 0..50 {
-        let mut operations = run(seed);
-        let reads = operations
+        let mut operations = random_operations(seed);
+        operations
             .iter_mut()
-            .filter_map(|one| match &mut one.outcome {
+            .filter_map(|operation| match &mut operation.outcome {
                 Outcome::Done(Response {
                     kind: ResponseKind::Range { kvs, .. },
                     ..
                 }) => kvs.first_mut(),
                 _ => None,
-            });
-        let read = reads.last().unwrap();
-        read.value = key("v0");
-        found += usize::from(is_found(&operations));
+            })
+            .last()
+            .unwrap()
+            .value = key("v0");
+        rejected += usize::from(is_rejected(&operations));
     }
-    assert_eq!(found, 50);
+    assert_eq!(rejected, 50);
 }
 
 #[test]
-fn a_stale_read_has_no_order() {
+fn stale_read_is_not_linearizable() {
     let mut operations = vec![
-        operation(put("a", "1"), 0, Some(10), written()),
-        operation(put("a", "2"), 20, Some(30), written()),
-        operation(get("a"), 40, Some(50), read(Some(("1", 1)))),
+        operation(put("a", "1"), 0, Some(10), put_succeeded()),
+        operation(put("a", "2"), 20, Some(30), put_succeeded()),
+        operation(get("a"), 40, Some(50), read_returning(Some(("1", 1)))),
     ];
-    assert!(is_found(&operations));
+    assert!(is_rejected(&operations));
+
     // During the second write either value may be read, but not the old one after the new one.
     operations[2].start = 25;
     check_keys(&operations).unwrap();
-    operations.push(operation(get("a"), 22, Some(23), read(Some(("2", 2)))));
-    assert!(is_found(&operations));
+    operations.push(operation(
+        get("a"),
+        22,
+        Some(23),
+        read_returning(Some(("2", 2))),
+    ));
+    assert!(is_rejected(&operations));
 }
 
 #[test]
-fn a_write_without_an_answer_is_done_at_most_once_and_after_it_began() {
+fn unanswered_write_applies_once_after_its_start() {
     let unknown = operation(put("a", "2"), 20, None, Outcome::Unknown);
-    let after = |outcome| {
+    let ending_with = |outcome| {
         vec![
-            operation(put("a", "1"), 0, Some(10), written()),
+            operation(put("a", "1"), 0, Some(10), put_succeeded()),
             unknown.clone(),
             operation(get("a"), 40, Some(50), outcome),
         ]
     };
-    check_keys(&after(read(Some(("1", 1))))).unwrap();
-    check_keys(&after(read(Some(("2", 2))))).unwrap();
-    assert!(is_found(&after(read(Some(("2", 3))))));
-    let mut early = after(read(Some(("2", 2))));
+    check_keys(&ending_with(read_returning(Some(("1", 1))))).unwrap();
+    check_keys(&ending_with(read_returning(Some(("2", 2))))).unwrap();
+    assert!(is_rejected(&ending_with(read_returning(Some(("2", 3))))));
+    let mut early = ending_with(read_returning(Some(("2", 2))));
     early[1].start = 60;
-    assert!(is_found(&early));
+    assert!(is_rejected(&early));
 }
 
 #[test]
-fn transactions_compare_what_is_there() {
+fn only_one_concurrent_create_succeeds() {
     let create = |value: &str| {
         Request::Txn(Txn {
             compares: vec![Compare {
@@ -144,29 +156,34 @@ fn transactions_compare_what_is_there() {
             otherwise: Vec::new(),
         })
     };
-    let succeeded = |succeeded| {
+
+    let txn_outcome = |succeeded| {
         let put = ResponseKind::Put { prev: None };
         done(ResponseKind::Txn(TxnResult {
             succeeded,
             responses: succeeded.then_some(put).into_iter().collect(),
         }))
     };
+
     let mut operations = vec![
-        operation(create("1"), 0, Some(100), succeeded(false)),
-        operation(create("2"), 0, Some(100), succeeded(true)),
+        operation(create("1"), 0, Some(100), txn_outcome(false)),
+        operation(create("2"), 0, Some(100), txn_outcome(true)),
     ];
     check_keys(&operations).unwrap();
-    operations[0].outcome = succeeded(true);
-    assert!(is_found(&operations));
+    operations[0].outcome = txn_outcome(true);
+    assert!(is_rejected(&operations));
 }
 
 #[test]
-fn what_it_cannot_judge_is_said() {
+fn range_delete_is_reported_as_unsupported() {
     let all = Request::Delete {
         keys: KeyRange::all(),
         prev_kv: false,
     };
     let operations = [operation(all, 0, None, Outcome::Unknown)];
-    let found = check_keys(&operations).unwrap_err();
-    assert!(matches!(found, Violation::Unsuited { .. }), "{found:?}");
+    let violation = check_keys(&operations).unwrap_err();
+    assert!(
+        matches!(violation, Violation::Unsupported { .. }),
+        "{violation:?}"
+    );
 }

@@ -1,17 +1,17 @@
 //! Injects each kind of violation into a valid history.
 
-use super::correct_store::{Store, delete, get, key, operation, put, run};
+use super::correct_store::{Store, delete, get, key, operation, put, random_history};
 use crate::{
     Base, Event, EventKind, History, KeyRange, KeyValue, Operation, Outcome, Refusal, Request,
     Response, ResponseKind, Violation, WatchRecord, WatchReport, WatchResponse, check,
 };
 
 /// Clients one after the other: operation n from time 100 n to 100 n + 50.
-fn steps(requests: &[Request]) -> History {
+fn sequential_history(requests: &[Request]) -> History {
     let mut store = Store::new();
     let mut history = History::default();
     for (request, n) in requests.iter().zip(1..) {
-        let response = store.do_it(request);
+        let response = store.apply(request);
         history.operations.push(operation(
             request.clone(),
             n * 100,
@@ -24,39 +24,40 @@ fn steps(requests: &[Request]) -> History {
     history
 }
 
-fn response(history: &mut History, at: usize) -> &mut Response {
-    match &mut history.operations[at].outcome {
+fn response(history: &mut History, index: usize) -> &mut Response {
+    match &mut history.operations[index].outcome {
         Outcome::Done(response) => response,
         other => panic!("{other:?}"),
     }
 }
 
 fn three_puts() -> History {
-    steps(&[put("a", "1"), put("b", "2"), put("a", "3"), get("a")])
+    sequential_history(&[put("a", "1"), put("b", "2"), put("a", "3"), get("a")])
 }
 
-macro_rules! assert_found {
+macro_rules! assert_violation {
     ($history:expr, $pattern:pat) => {
-        let found = check(&$history).unwrap_err();
-        assert!(matches!(found, $pattern), "{found:?}");
+        let violation = check(&$history).unwrap_err();
+        assert!(matches!(violation, $pattern), "{violation:?}");
     };
 }
 
 #[test]
-fn a_lost_write() {
+fn lost_write_is_detected() {
     let mut history = three_puts();
     history.operations.pop();
     history.log.pop();
-    assert_found!(history, Violation::LostWrite { .. });
+    assert_violation!(history, Violation::LostWrite { .. });
+
     // Another write has its revision.
     let mut history = three_puts();
     history.operations.pop();
     history.log[2].kv.value = key("other");
-    assert_found!(history, Violation::LostWrite { .. });
+    assert_violation!(history, Violation::LostWrite { .. });
 }
 
 #[test]
-fn a_stale_read() {
+fn stale_read_is_detected() {
     let mut history = three_puts();
     let old = history.log[0].kv.clone();
     *response(&mut history, 3) = Response {
@@ -67,7 +68,8 @@ fn a_stale_read() {
             count: 1,
         },
     };
-    assert_found!(history, Violation::StaleRead { known: 4, .. });
+    assert_violation!(history, Violation::StaleRead { known: 4, .. });
+
     // The right revision with an older value.
     let mut history = three_puts();
     let old = history.log[0].kv.clone();
@@ -75,49 +77,51 @@ fn a_stale_read() {
         panic!("a range")
     };
     kvs[0] = old;
-    assert_found!(history, Violation::WrongAnswer { .. });
+    assert_violation!(history, Violation::WrongAnswer { .. });
 }
 
 #[test]
-fn a_reordered_write() {
-    let mut history = steps(&[put("a", "1"), put("b", "2")]);
+fn reordered_write_is_detected() {
+    let mut history = sequential_history(&[put("a", "1"), put("b", "2")]);
     // The second write was acknowledged before the first was sent.
     (history.operations[1].start, history.operations[1].end) = (10, Some(20));
-    assert_found!(history, Violation::ReorderedWrite { known: 3, .. });
+    assert_violation!(history, Violation::ReorderedWrite { known: 3, .. });
 }
 
 #[test]
-fn a_write_that_is_seen_before_it_is_asked_for() {
+fn write_visible_before_its_request_is_detected() {
     let mut history = three_puts();
     history.operations[3].start = 210;
     history.operations[3].end = Some(220);
-    assert_found!(history, Violation::VisibleEarly { .. });
+    assert_violation!(history, Violation::VisibleEarly { .. });
+
     // A write without a response is seen before it is sent.
     history.operations[2].outcome = Outcome::Unknown;
     history.operations[2].end = None;
-    assert_found!(history, Violation::InventedWrite { revision: 4, .. });
+    assert_violation!(history, Violation::InventedWrite { revision: 4, .. });
 }
 
 #[test]
-fn a_refused_write_that_is_there() {
+fn applied_refused_write_is_detected() {
     let mut history = three_puts();
     history.operations[1].outcome = Outcome::Refused(Refusal::Other);
-    assert_found!(history, Violation::RefusedWriteApplied { revision: 3, .. });
+    assert_violation!(history, Violation::RefusedWriteApplied { revision: 3, .. });
 }
 
 #[test]
-fn a_write_that_no_client_sent() {
+fn invented_write_is_detected() {
     let mut history = three_puts();
     history.operations.remove(1);
-    assert_found!(history, Violation::InventedWrite { revision: 3, .. });
+    assert_violation!(history, Violation::InventedWrite { revision: 3, .. });
 }
 
 #[test]
-fn a_write_without_an_answer_that_is_done_twice() {
-    let mut history = steps(&[put("a", "1"), put("a", "1")]);
+fn unanswered_write_applied_twice_is_detected() {
+    let mut history = sequential_history(&[put("a", "1"), put("a", "1")]);
     history.operations.pop();
     history.operations[0].outcome = Outcome::Unknown;
-    assert_found!(history, Violation::InventedWrite { revision: 3, .. });
+    assert_violation!(history, Violation::InventedWrite { revision: 3, .. });
+
     // A second client may have done it.
     history
         .operations
@@ -127,41 +131,41 @@ fn a_write_without_an_answer_that_is_done_twice() {
 
 /// The wide operation is first matched with the narrow one's revision, and must be reassigned.
 #[test]
-fn writes_without_an_answer_change_places() {
+fn unanswered_writes_are_rematched() {
     let wide = Request::Delete {
         keys: KeyRange::all(),
         prev_kv: false,
     };
-    let mut history = steps(&[
+    let mut history = sequential_history(&[
         put("a", "1"),
         delete("a"),
         put("b", "1"),
         put("c", "1"),
         wide,
     ]);
-    for at in [1, 4] {
-        history.operations[at].outcome = Outcome::Unknown;
-        history.operations[at].start = 1;
+    for index in [1, 4] {
+        history.operations[index].outcome = Outcome::Unknown;
+        history.operations[index].start = 1;
     }
     history.operations.swap(1, 4);
     assert_eq!(check(&history).unwrap().unknown_done, 2);
 }
 
 #[test]
-fn a_revision_given_twice() {
+fn shared_revision_is_detected() {
     let mut history = three_puts();
     let copy = history.operations[1].clone();
     history.operations.push(Operation { start: 201, ..copy });
-    assert_found!(history, Violation::SharedRevision { revision: 3, .. });
+    assert_violation!(history, Violation::SharedRevision { revision: 3, .. });
 }
 
 #[test]
-fn an_answer_from_a_revision_that_never_was() {
+fn response_with_unknown_revision_is_detected() {
     let mut history = three_puts();
     response(&mut history, 3).revision = 9;
-    assert_found!(
+    assert_violation!(
         history,
-        Violation::NeverWas {
+        Violation::UnknownRevision {
             revision: 9,
             last: 4,
             ..
@@ -170,17 +174,18 @@ fn an_answer_from_a_revision_that_never_was() {
 }
 
 #[test]
-fn a_log_that_contradicts_itself() {
+fn inconsistent_log_is_detected() {
     let mut history = three_puts();
     history.log.remove(1);
-    assert_found!(history, Violation::BrokenLog { revision: 4, .. });
+    assert_violation!(history, Violation::BrokenLog { revision: 4, .. });
+
     let mut history = three_puts();
     history.log[2].kv.version = 5;
-    assert_found!(history, Violation::BrokenLog { revision: 4, .. });
+    assert_violation!(history, Violation::BrokenLog { revision: 4, .. });
 }
 
 #[test]
-fn a_member_that_goes_back_in_time() {
+fn member_going_back_in_time_is_detected() {
     let serializable = Request::Range {
         keys: KeyRange::one(key("a")),
         limit: 0,
@@ -188,7 +193,8 @@ fn a_member_that_goes_back_in_time() {
         serializable: true,
         count_only: false,
     };
-    let mut history = steps(&[put("a", "1"), put("a", "2"), serializable]);
+
+    let mut history = sequential_history(&[put("a", "1"), put("a", "2"), serializable]);
     let old = history.log[0].kv.clone();
     *response(&mut history, 2) = Response {
         revision: 2,
@@ -198,11 +204,12 @@ fn a_member_that_goes_back_in_time() {
             count: 1,
         },
     };
+
     // Another member may lag.
     history.operations[2].member = 2;
     check(&history).unwrap();
     history.operations[2].member = 1;
-    assert_found!(
+    assert_violation!(
         history,
         Violation::BackInTime {
             member: 1,
@@ -213,7 +220,7 @@ fn a_member_that_goes_back_in_time() {
 }
 
 #[test]
-fn refusals_without_a_reason() {
+fn false_refusal_is_detected() {
     let refused = |revision, refusal| {
         let request = Request::Range {
             keys: KeyRange::all(),
@@ -226,22 +233,24 @@ fn refusals_without_a_reason() {
     };
     let mut history = three_puts();
     history.operations.push(refused(2, Refusal::Compacted));
-    assert_found!(history, Violation::FalseRefusal { .. });
+    assert_violation!(history, Violation::FalseRefusal { .. });
+
     let compact = Request::Compact { revision: 3 };
     history
         .operations
         .push(operation(compact, 900, None, Outcome::Unknown));
     check(&history).unwrap();
+
     let mut history = three_puts();
     history.operations.push(refused(4, Refusal::FutureRevision));
-    assert_found!(history, Violation::FalseRefusal { .. });
+    assert_violation!(history, Violation::FalseRefusal { .. });
     history.operations.pop();
     history.operations.push(refused(5, Refusal::FutureRevision));
     check(&history).unwrap();
 }
 
 #[test]
-fn a_read_of_what_is_compacted() {
+fn read_of_compacted_revision_is_detected() {
     let old = Request::Range {
         keys: KeyRange::all(),
         limit: 0,
@@ -249,7 +258,7 @@ fn a_read_of_what_is_compacted() {
         serializable: false,
         count_only: false,
     };
-    let mut history = steps(&[put("a", "1"), put("a", "2"), old]);
+    let mut history = sequential_history(&[put("a", "1"), put("a", "2"), old]);
     let compact = Request::Compact { revision: 3 };
     let done = Outcome::Done(Response {
         revision: 3,
@@ -260,12 +269,12 @@ fn a_read_of_what_is_compacted() {
         .push(operation(compact, 260, Some(310), done));
     check(&history).unwrap();
     history.operations[3].end = Some(299);
-    assert_found!(history, Violation::ReadOfCompacted { compacted: 3, .. });
+    assert_violation!(history, Violation::ReadOfCompacted { compacted: 3, .. });
 }
 
 #[test]
-fn leases_end_in_time() {
-    let mut history = steps(&[
+fn early_lease_expiry_is_detected() {
+    let mut history = sequential_history(&[
         Request::LeaseGrant { id: 5, ttl: 1000 },
         Request::Put {
             key: key("a"),
@@ -276,12 +285,16 @@ fn leases_end_in_time() {
         Request::LeaseRevoke { id: 5 },
         get("a"),
     ]);
+
     history.operations.remove(2);
-    assert_found!(history, Violation::EarlyExpiry { lease: 5, .. });
+    assert_violation!(history, Violation::EarlyExpiry { lease: 5, .. });
+
     (history.operations[2].start, history.operations[2].end) = (1200, Some(1300));
     assert_eq!(check(&history).unwrap().expired, 1);
+
     history.operations.remove(0);
-    assert_found!(history, Violation::InventedWrite { revision: 3, .. });
+    assert_violation!(history, Violation::InventedWrite { revision: 3, .. });
+
     // For a lease from before the base, neither its grant nor its expiry time is known.
     history.operations.remove(0);
     let before = history.log.remove(0).kv;
@@ -293,10 +306,10 @@ fn leases_end_in_time() {
 }
 
 #[test]
-fn a_lease_without_keys_takes_none_with_it() {
+fn revoking_empty_lease_claims_no_revision() {
     let grant = Request::LeaseGrant { id: 5, ttl: 1 };
     let revoke = Request::LeaseRevoke { id: 5 };
-    let mut history = steps(&[
+    let mut history = sequential_history(&[
         grant.clone(),
         Request::Put {
             key: key("a"),
@@ -315,8 +328,8 @@ fn a_lease_without_keys_takes_none_with_it() {
 }
 
 /// A watcher of all keys from revision 2 on, with one response for each revision.
-fn watched() -> History {
-    let mut history = run(11, 60);
+fn watched_history() -> History {
+    let mut history = random_history(11, 60);
     let log = history.log.clone();
     let last = log.last().unwrap().kv.mod_revision;
     let mut responses = vec![WatchResponse {
@@ -324,8 +337,8 @@ fn watched() -> History {
         revision: 1,
         report: WatchReport::Created { from: 2 },
     }];
-    let of_one = log.chunk_by(|one, other| one.kv.mod_revision == other.kv.mod_revision);
-    responses.extend(of_one.map(|events| WatchResponse {
+    let by_revision = log.chunk_by(|one, other| one.kv.mod_revision == other.kv.mod_revision);
+    responses.extend(by_revision.map(|events| WatchResponse {
         at: 1_000_000,
         revision: events[0].kv.mod_revision,
         report: WatchReport::Events(events.to_vec()),
@@ -339,7 +352,7 @@ fn watched() -> History {
     // An event that may be compacted may lack its previous state.
     history
         .operations
-        .retain(|one| !matches!(one.request, Request::Compact { .. }));
+        .retain(|operation| !matches!(operation.request, Request::Compact { .. }));
     check(&history).unwrap();
     history
 }
@@ -356,58 +369,62 @@ fn events(response: &mut WatchResponse) -> &mut Vec<Event> {
 }
 
 /// The index of a response with several events.
-fn of_several(history: &mut History) -> usize {
-    let found = responses(history).iter().position(
-        |response| matches!(&response.report, WatchReport::Events(events) if events.len() > 1),
-    );
-    found.unwrap()
+fn find_multi_event_response(history: &mut History) -> usize {
+    responses(history)
+        .iter()
+        .position(
+            |response| matches!(&response.report, WatchReport::Events(events) if events.len() > 1),
+        )
+        .unwrap()
 }
 
 #[test]
-fn a_duplicate_event() {
-    let mut history = watched();
-    let again = responses(&mut history)[4].clone();
-    responses(&mut history).insert(6, again);
-    assert_found!(history, Violation::WatchDuplicate { .. });
+fn duplicate_event_is_detected() {
+    let mut history = watched_history();
+    let duplicate = responses(&mut history)[4].clone();
+    responses(&mut history).insert(6, duplicate);
+    assert_violation!(history, Violation::WatchDuplicate { .. });
 }
 
 #[test]
-fn a_missing_event() {
-    let mut history = watched();
+fn missing_event_is_detected() {
+    let mut history = watched_history();
     responses(&mut history).remove(4);
-    assert_found!(history, Violation::WatchGap { .. });
+    assert_violation!(history, Violation::WatchGap { .. });
+
     // Also the last one.
-    let mut history = watched();
+    let mut history = watched_history();
     responses(&mut history).pop();
-    assert_found!(history, Violation::WatchGap { .. });
+    assert_violation!(history, Violation::WatchGap { .. });
+
     // Also one within a revision.
-    let mut history = watched();
-    let at = of_several(&mut history);
-    events(&mut responses(&mut history)[at]).remove(0);
-    assert_found!(history, Violation::WatchGap { .. });
+    let mut history = watched_history();
+    let index = find_multi_event_response(&mut history);
+    events(&mut responses(&mut history)[index]).remove(0);
+    assert_violation!(history, Violation::WatchGap { .. });
 }
 
 #[test]
-fn events_out_of_order() {
-    let mut history = watched();
+fn events_out_of_order_are_detected() {
+    let mut history = watched_history();
     responses(&mut history).swap(4, 5);
-    assert_found!(history, Violation::WatchDisorder { .. });
+    assert_violation!(history, Violation::WatchDisorder { .. });
 }
 
 #[test]
-fn a_revision_split_across_responses() {
-    let mut history = watched();
-    let at = of_several(&mut history);
-    let mut second = responses(&mut history)[at].clone();
+fn split_revision_is_detected() {
+    let mut history = watched_history();
+    let index = find_multi_event_response(&mut history);
+    let mut second = responses(&mut history)[index].clone();
     events(&mut second).remove(0);
-    events(&mut responses(&mut history)[at]).truncate(1);
-    responses(&mut history).insert(at + 1, second);
-    assert_found!(history, Violation::WatchSplit { .. });
+    events(&mut responses(&mut history)[index]).truncate(1);
+    responses(&mut history).insert(index + 1, second);
+    assert_violation!(history, Violation::WatchSplit { .. });
 }
 
 #[test]
-fn progress_that_comes_too_early() {
-    let mut history = watched();
+fn early_progress_is_detected() {
+    let mut history = watched_history();
     let progress = |revision| WatchResponse {
         at: 1_000_000,
         revision,
@@ -416,24 +433,26 @@ fn progress_that_comes_too_early() {
     responses(&mut history).insert(4, progress(4));
     check(&history).unwrap();
     responses(&mut history)[4] = progress(5);
-    assert_found!(history, Violation::WatchEarlyProgress { revision: 5, .. });
+    assert_violation!(history, Violation::WatchEarlyProgress { revision: 5, .. });
 }
 
 #[test]
-fn a_wrong_previous_state() {
-    let mut history = watched();
-    let with_prev = |response: &WatchResponse| match &response.report {
+fn wrong_previous_value_is_detected() {
+    let mut history = watched_history();
+    let has_prev = |response: &WatchResponse| match &response.report {
         WatchReport::Events(events) => events[0].prev.is_some(),
         _ => false,
     };
-    let at = responses(&mut history).iter().position(with_prev).unwrap();
-    let event = &mut events(&mut responses(&mut history)[at])[0];
+    let index = responses(&mut history).iter().position(has_prev).unwrap();
+    let event = &mut events(&mut responses(&mut history)[index])[0];
     event.prev.as_mut().unwrap().value = key("other");
-    assert_found!(history, Violation::WatchWrongPrevious { .. });
-    events(&mut responses(&mut history)[at])[0].prev = None;
-    assert_found!(history, Violation::WatchWrongPrevious { .. });
+    assert_violation!(history, Violation::WatchWrongPrevious { .. });
+
+    events(&mut responses(&mut history)[index])[0].prev = None;
+    assert_violation!(history, Violation::WatchWrongPrevious { .. });
+
     // Unless it is compacted.
-    let revision = responses(&mut history)[at].revision;
+    let revision = responses(&mut history)[index].revision;
     let compact = Request::Compact { revision };
     history
         .operations
@@ -442,11 +461,12 @@ fn a_wrong_previous_state() {
 }
 
 #[test]
-fn events_that_did_not_happen_or_were_not_asked_for() {
-    let mut history = watched();
+fn invented_or_unwatched_event_is_detected() {
+    let mut history = watched_history();
     events(&mut responses(&mut history)[3])[0].kv.value = key("other");
-    assert_found!(history, Violation::WatchWrongEvent { .. });
-    let mut history = watched();
+    assert_violation!(history, Violation::WatchWrongEvent { .. });
+
+    let mut history = watched_history();
     let invented = Event {
         kind: EventKind::Delete,
         kv: KeyValue {
@@ -457,23 +477,24 @@ fn events_that_did_not_happen_or_were_not_asked_for() {
         prev: None,
     };
     events(&mut responses(&mut history)[3]).push(invented);
-    assert_found!(history, Violation::WatchWrongEvent { .. });
+    assert_violation!(history, Violation::WatchWrongEvent { .. });
+
     // A watcher receives events from before its start revision (etcd #20221).
-    let mut history = watched();
+    let mut history = watched_history();
     responses(&mut history)[0].report = WatchReport::Created { from: 4 };
-    assert_found!(history, Violation::WatchUnwanted { .. });
+    assert_violation!(history, Violation::WatchUnwanted { .. });
 }
 
 #[test]
-fn a_header_behind_its_events() {
-    let mut history = watched();
+fn header_older_than_events_is_detected() {
+    let mut history = watched_history();
     responses(&mut history)[3].revision = 2;
-    assert_found!(history, Violation::WatchOldHeader { .. });
+    assert_violation!(history, Violation::WatchOldHeader { .. });
 }
 
 #[test]
-fn a_watcher_that_goes_on_misses_nothing() {
-    let mut history = watched();
+fn resuming_at_wrong_revision_is_detected() {
+    let mut history = watched_history();
     let ended = WatchResponse {
         at: 1_000_000,
         revision: 4,
@@ -487,12 +508,12 @@ fn a_watcher_that_goes_on_misses_nothing() {
     responses(&mut history).splice(4..4, [ended.clone(), created(5)]);
     check(&history).unwrap();
     responses(&mut history)[5] = created(4);
-    assert_found!(history, Violation::WatchGap { .. });
+    assert_violation!(history, Violation::WatchGap { .. });
 }
 
 #[test]
-fn a_watcher_ended_as_compacted() {
-    let mut history = watched();
+fn false_watch_compaction_is_detected() {
+    let mut history = watched_history();
     history.watches[0].reached = 0;
     let ended = WatchResponse {
         at: 1_000_000,
@@ -503,7 +524,7 @@ fn a_watcher_ended_as_compacted() {
     };
     responses(&mut history).truncate(4);
     responses(&mut history).push(ended);
-    assert_found!(
+    assert_violation!(
         history,
         Violation::WatchFalseCompacted {
             next: 5,
@@ -511,6 +532,7 @@ fn a_watcher_ended_as_compacted() {
             ..
         }
     );
+
     let compact = Request::Compact { revision: 8 };
     history
         .operations
