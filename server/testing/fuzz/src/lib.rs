@@ -23,7 +23,7 @@ pub use targets::{TARGETS, Target, named};
 const BASE_BYTES: usize = 24 << 20;
 /// The additional memory for each input byte: a one-byte protobuf message in a repeated field decodes to a struct of a
 /// few hundred bytes.
-const FACTOR: usize = 2000;
+const BYTES_PER_INPUT_BYTE: usize = 2000;
 
 impl Target {
     /// Runs the target on one input.
@@ -31,11 +31,11 @@ impl Target {
     /// # Panics
     /// When the target fails.
     pub fn run(&self, input: &[u8]) {
-        let took = memory::peak_of(|| (self.body)(input));
-        let most = BASE_BYTES + FACTOR * input.len();
+        let peak = memory::peak_of(|| (self.body)(input));
+        let limit = BASE_BYTES + BYTES_PER_INPUT_BYTE * input.len();
         assert!(
-            took <= most,
-            "{}: {} bytes of input took {took} bytes of memory",
+            peak <= limit,
+            "{}: {} bytes of input took {peak} bytes of memory",
             self.name,
             input.len()
         );

@@ -8,9 +8,9 @@ use rand::{Rng, rngs::StdRng};
 /// Inputs do not grow beyond this.
 const MAX_BYTES: usize = 64 << 10;
 /// The maximum number of mutations of one input.
-const MAX_CHANGES: usize = 6;
+const MAX_MUTATIONS: usize = 6;
 /// Boundary values for lengths, counts and indices.
-const EDGES: &[u64] = &[
+const BOUNDARY_VALUES: &[u64] = &[
     0,
     1,
     2,
@@ -32,7 +32,7 @@ const EDGES: &[u64] = &[
     0xffff_ffff_ffff_ffff,
 ];
 /// Tokens that are significant for some parser.
-const WORDS: &[&[u8]] = &[
+const TOKENS: &[&[u8]] = &[
     b"\xff\xff\xff\xff\xff\xff\xff\xff\x7f",
     b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
     b"\0\0\0\0\0\0\0\0",
@@ -56,78 +56,79 @@ const WORDS: &[&[u8]] = &[
 ];
 
 /// An input made of one of `seeds` and pieces of the others.
-pub fn next(random: &mut StdRng, seeds: &[Vec<u8>]) -> Vec<u8> {
-    let any = |random: &mut StdRng| match seeds.len() {
+pub fn next(rng: &mut StdRng, seeds: &[Vec<u8>]) -> Vec<u8> {
+    let random_seed = |rng: &mut StdRng| match seeds.len() {
         0 => Vec::new(),
-        n => seeds[random.random_range(0..n)].clone(),
+        n => seeds[rng.random_range(0..n)].clone(),
     };
-    let mut input = any(random);
-    for _ in 0..random.random_range(1..=MAX_CHANGES) {
-        change(random, &mut input, &any);
+    let mut input = random_seed(rng);
+    for _ in 0..rng.random_range(1..=MAX_MUTATIONS) {
+        mutate_once(rng, &mut input, &random_seed);
     }
     input.truncate(MAX_BYTES);
     input
 }
 
-fn change(random: &mut StdRng, input: &mut Vec<u8>, any: &impl Fn(&mut StdRng) -> Vec<u8>) {
-    let at = place(random, input.len());
-    let to = (at + length(random)).min(input.len());
-    match random.random_range(0..12) {
-        0..=1 if at < input.len() => input[at] ^= 1 << random.random_range(0..8),
-        2 if at < input.len() => input[at] = random.random(),
-        3 if at < input.len() => {
-            input[at] = input[at].wrapping_add_signed(random.random_range(-2..=2))
+fn mutate_once(
+    rng: &mut StdRng,
+    input: &mut Vec<u8>,
+    random_seed: &impl Fn(&mut StdRng) -> Vec<u8>,
+) {
+    let start = random_position(rng, input.len());
+    let end = (start + random_length(rng)).min(input.len());
+
+    match rng.random_range(0..12) {
+        0..=1 if start < input.len() => input[start] ^= 1 << rng.random_range(0..8),
+        2 if start < input.len() => input[start] = rng.random(),
+        3 if start < input.len() => {
+            input[start] = input[start].wrapping_add_signed(rng.random_range(-2..=2))
         }
         // A number in one of the common widths and byte orders.
         4..=5 => {
-            let number = EDGES[random.random_range(0..EDGES.len())];
-            let number = number.wrapping_add_signed(random.random_range(-1..=1));
+            let number = BOUNDARY_VALUES[rng.random_range(0..BOUNDARY_VALUES.len())];
+            let number = number.wrapping_add_signed(rng.random_range(-1..=1));
             let bytes = number.to_be_bytes();
-            let width = [1, 2, 4, 8][random.random_range(0..4)];
+            let width = [1, 2, 4, 8][rng.random_range(0..4)];
             let mut bytes = bytes[8 - width..].to_vec();
-            if random.random() {
+            if rng.random() {
                 bytes.reverse();
             }
-            for (byte, new) in input.iter_mut().skip(at).zip(bytes) {
+            for (byte, new) in input.iter_mut().skip(start).zip(bytes) {
                 *byte = new;
             }
         }
         6 => {
-            let word = WORDS[random.random_range(0..WORDS.len())];
-            input.splice(at..at, word.iter().copied());
+            let token = TOKENS[rng.random_range(0..TOKENS.len())];
+            input.splice(start..start, token.iter().copied());
         }
         7 => {
-            input.drain(at..to);
+            input.drain(start..end);
         }
         8 => {
-            let piece = input[at..to].to_vec();
-            input.splice(at..at, piece);
+            let piece = input[start..end].to_vec();
+            input.splice(start..start, piece);
         }
         9 => {
-            let other = any(random);
-            let from = place(random, other.len());
-            let end = (from + length(random)).min(other.len());
-            input.splice(at..to, other[from..end].iter().copied());
+            let other = random_seed(rng);
+            let from = random_position(rng, other.len());
+            let until = (from + random_length(rng)).min(other.len());
+            input.splice(start..end, other[from..until].iter().copied());
         }
-        10 => input.truncate(at),
+        10 => input.truncate(start),
         _ => {
-            let other = any(random);
+            let other = random_seed(rng);
             input.extend(other);
         }
     }
 }
 
 /// A random position, biased to the front, because headers determine how the rest is parsed.
-fn place(random: &mut StdRng, length: usize) -> usize {
-    let most = if random.random() {
-        length
-    } else {
-        length.min(64)
-    };
-    random.random_range(0..=most)
+fn random_position(rng: &mut StdRng, length: usize) -> usize {
+    let limit = if rng.random() { length } else { length.min(64) };
+    rng.random_range(0..=limit)
 }
 
 /// Mostly short, sometimes long.
-fn length(random: &mut StdRng) -> usize {
-    1 << random.random_range(0..12)
+fn random_length(rng: &mut StdRng) -> usize {
+    1 << rng.random_range(0..12)
 }

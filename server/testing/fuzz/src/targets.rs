@@ -34,11 +34,11 @@ pub struct Target {
 }
 
 macro_rules! target {
-    ($name:literal, $of:ident::$body:ident, $seeds:ident, $short:literal) => {
+    ($name:literal, $module:ident::$body:ident, $seeds:ident, $short:literal) => {
         Target {
             name: $name,
-            body: $of::$body,
-            seeds: $of::$seeds,
+            body: $module::$body,
+            seeds: $module::$seeds,
             short: $short,
         }
     };
@@ -118,25 +118,31 @@ fn pieces(mut input: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// Builds a request from an input: a path, one `name: value` header on each line, an empty line, and the body, which is
 /// sent in several frames. `None` if the HTTP library rejects it.
 fn request(input: &[u8], method: impl Fn(&str) -> &'static str) -> Option<Request<Body>> {
-    const FRAME: usize = 100;
+    const FRAME_BYTES: usize = 100;
     let mut parts = input.splitn(2, |byte| *byte == b'\n');
     let path = str::from_utf8(parts.next()?).ok()?;
     let rest = parts.next().unwrap_or_default();
-    let end = rest.windows(2).position(|two| two == b"\n\n");
+    let end = rest.windows(2).position(|pair| pair == b"\n\n");
     let (head, body) = match end {
         Some(end) => (&rest[..end], &rest[end + 2..]),
         None => (rest, &[][..]),
     };
+
     let mut request = Request::builder().method(method(path)).uri(path);
     for line in head
         .split(|byte| *byte == b'\n')
         .filter(|line| !line.is_empty())
     {
         let mut pair = line.splitn(2, |byte| *byte == b':');
-        let (name, value) = (pair.next()?, pair.next()?);
+        let name = pair.next()?;
+        let value = pair.next()?;
         request = request.header(name, value.trim_ascii());
     }
-    let frames: Vec<_> = body.chunks(FRAME).map(Bytes::copy_from_slice).collect();
+
+    let frames: Vec<_> = body
+        .chunks(FRAME_BYTES)
+        .map(Bytes::copy_from_slice)
+        .collect();
     let frames = frames.into_iter().map(Ok::<_, io::Error>);
     request
         .body(Body::from_stream(tokio_stream::iter(frames)))

@@ -15,18 +15,19 @@ use rand::{SeedableRng, rngs::StdRng};
 #[global_allocator]
 static ALLOCATOR: fuzz::memory::Counting = fuzz::memory::Counting;
 
-fn number(variable: &str, default: u64) -> u64 {
-    let given = std::env::var(variable).ok();
-    given.map_or(default, |text| text.parse().unwrap())
+fn env_number(variable: &str, default: u64) -> u64 {
+    std::env::var(variable)
+        .ok()
+        .map_or(default, |text| text.parse().unwrap())
 }
 
 /// Runs one input. On failure, saves the input and prints its path.
-fn give(target: &Target, what: &str, input: &[u8]) {
+fn run_input(target: &Target, description: &str, input: &[u8]) {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| target.run(input))) {
         let path = std::env::temp_dir().join(format!("cairn-fuzz-{}", target.name));
         fs::write(&path, input).unwrap();
         eprintln!(
-            "{} failed on {what}; the input is {}: put it into server/testing/fuzz/found/{}/",
+            "{} failed on {description}; the input is {}: put it into server/testing/fuzz/found/{}/",
             target.name,
             path.display(),
             target.name
@@ -39,25 +40,28 @@ fn run(name: &str) {
     let target = fuzz::named(name).unwrap();
     let seeds = (target.seeds)();
     for (n, seed) in seeds.iter().enumerate() {
-        give(target, &format!("its valid input {n}"), seed);
+        run_input(target, &format!("its valid input {n}"), seed);
     }
+
     let found = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("found")
         .join(name);
     for file in fs::read_dir(found).into_iter().flatten() {
         let path = file.unwrap().path();
-        give(
+        run_input(
             target,
             &path.display().to_string(),
             &fs::read(&path).unwrap(),
         );
     }
-    let (seed, times) = (number("CAIRN_SEED", 1), number("CAIRN_FUZZ_TIMES", 1));
+
+    let seed = env_number("CAIRN_SEED", 1);
+    let times = env_number("CAIRN_FUZZ_TIMES", 1);
     println!("CAIRN_SEED={seed}");
-    let mut random = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     for n in 0..u64::from(target.short) * times {
-        let input = mutate::next(&mut random, &seeds);
-        give(target, &format!("input {n} of CAIRN_SEED={seed}"), &input);
+        let input = mutate::next(&mut rng, &seeds);
+        run_input(target, &format!("input {n} of CAIRN_SEED={seed}"), &input);
     }
 }
 
@@ -104,12 +108,12 @@ targets! {
     oidc_token "oidc-token"
 }
 
-/// A panic is detected, and so is an allocation that a length field controls.
+/// The mutator changes its inputs, and a large allocation is measured.
 #[test]
-fn a_fault_is_found() {
-    let mut random = StdRng::seed_from_u64(1);
+fn mutator_and_memory_meter_work() {
+    let mut rng = StdRng::seed_from_u64(1);
     let seeds = [b"abcdefgh".to_vec()];
-    let changed = (0..1000).filter(|_| mutate::next(&mut random, &seeds) != seeds[0]);
+    let changed = (0..1000).filter(|_| mutate::next(&mut rng, &seeds) != seeds[0]);
     assert!(changed.count() > 900);
     let peak = fuzz::memory::peak_of(|| drop(vec![0u8; 50 << 20]));
     assert!((50 << 20..60 << 20).contains(&peak), "{peak}");

@@ -9,9 +9,9 @@ use state::{BucketRow, BucketSink, BucketSource, Machine};
 use super::machine;
 
 /// A database as a source of rows.
-struct Tables<'a>(&'a Database<&'a [u8]>);
+struct DatabaseSource<'a>(&'a Database<&'a [u8]>);
 
-impl BucketSource for Tables<'_> {
+impl BucketSource for DatabaseSource<'_> {
     type Error = bolt::Error;
 
     fn buckets(&self) -> Result<Vec<Vec<u8>>, bolt::Error> {
@@ -30,32 +30,34 @@ pub(super) fn read(input: &[u8]) {
     let Ok(database) = Database::open(input) else {
         return;
     };
-    let whole = database.check().is_ok();
+    let is_intact = database.check().is_ok();
+
     let mut rows = 0;
     for bucket in database.buckets().unwrap_or_default() {
-        if let Ok(found) = database.rows(&bucket) {
-            rows += found.filter(Result::is_ok).count();
+        if let Ok(bucket_rows) = database.rows(&bucket) {
+            rows += bucket_rows.filter(Result::is_ok).count();
         }
     }
     // A tree whose pages are all in the file cannot have more rows than the file has bytes.
     assert!(rows <= input.len(), "{rows} rows");
+
     let engine = Arc::new(MemEngine::new());
-    if state::import(&*engine, &Tables(&database)).is_err() {
+    if state::import(&*engine, &DatabaseSource(&database)).is_err() {
         return;
     }
     // An imported state either opens or is rejected. The state from an intact file must be valid.
     let opened = Machine::open(Arc::clone(&engine), machine::OPTIONS);
     if let Ok(machine) = opened
-        && whole
+        && is_intact
     {
         let checked = machine.published().view.check();
         assert!(checked.is_ok(), "{checked:?}");
     }
 }
 
-struct Planning(Planner);
+struct PlannerSink(Planner);
 
-impl BucketSink for Planning {
+impl BucketSink for PlannerSink {
     type Error = bolt::Error;
 
     fn bucket(&mut self, name: &str) -> Result<(), bolt::Error> {
@@ -67,9 +69,9 @@ impl BucketSink for Planning {
     }
 }
 
-struct Writing(Writer<Vec<u8>>);
+struct WriterSink(Writer<Vec<u8>>);
 
-impl BucketSink for Writing {
+impl BucketSink for WriterSink {
     type Error = bolt::Error;
 
     fn bucket(&mut self, name: &str) -> Result<(), bolt::Error> {
@@ -84,14 +86,16 @@ impl BucketSink for Writing {
 /// The databases of machines that some entries were applied to.
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let seeds = machine::seeds();
-    let databases = seeds.iter().map(|entries| {
-        let engine = machine::of(entries);
-        let mut plan = Planning(Planner::new());
-        state::export(&*engine, &mut plan).unwrap();
-        let writer = Writer::new(plan.0.finish().unwrap(), Vec::new()).unwrap();
-        let mut writing = Writing(writer);
-        state::export(&*engine, &mut writing).unwrap();
-        writing.0.finish().unwrap()
-    });
-    databases.collect()
+    seeds
+        .iter()
+        .map(|entries| {
+            let engine = machine::engine_after(entries);
+            let mut plan = PlannerSink(Planner::new());
+            state::export(&*engine, &mut plan).unwrap();
+            let writer = Writer::new(plan.0.finish().unwrap(), Vec::new()).unwrap();
+            let mut sink = WriterSink(writer);
+            state::export(&*engine, &mut sink).unwrap();
+            sink.0.finish().unwrap()
+        })
+        .collect()
 }

@@ -13,15 +13,16 @@ pub(super) fn decode(input: &[u8]) {
         assert_eq!(framed.kvs.count(), plain.kvs.len());
         assert_eq!((framed.more, framed.count), (plain.more, plain.count));
         // The frames keep their original bytes, and decode to the same message.
-        let again = etcdserverpb::RangeResponse::decode(&framed.encode_to_vec()[..]);
-        assert_eq!(again.as_ref(), Ok(plain));
+        let decoded = etcdserverpb::RangeResponse::decode(&framed.encode_to_vec()[..]);
+        assert_eq!(decoded.as_ref(), Ok(plain));
         assert_eq!(framed.encoded_len(), framed.encode_to_vec().len());
     }
+
     let plain = etcdserverpb::WatchResponse::decode(input);
     if let (Ok(plain), Ok(framed)) = (&plain, framed::WatchResponse::decode(input)) {
         assert_eq!(framed.events.count(), plain.events.len());
-        let again = etcdserverpb::WatchResponse::decode(&framed.encode_to_vec()[..]);
-        assert_eq!(again.as_ref(), Ok(plain));
+        let decoded = etcdserverpb::WatchResponse::decode(&framed.encode_to_vec()[..]);
+        assert_eq!(decoded.as_ref(), Ok(plain));
         assert_eq!(framed.encoded_len(), framed.encode_to_vec().len());
     }
 }
@@ -41,12 +42,14 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         revision: 3,
         raft_term: 4,
     });
+
     let range = etcdserverpb::RangeResponse {
         header,
         kvs: (0..5).map(kv).collect(),
         more: true,
         count: 9,
     };
+
     let watch = etcdserverpb::WatchResponse {
         header,
         watch_id: 7,

@@ -4,7 +4,7 @@
 use std::io;
 
 use ::rest::Gateway;
-use axum::{Router, body::Body, extract::Request as Called, response::Response};
+use axum::{Router, body::Body, response::Response};
 use bytes::Bytes;
 use http::{HeaderMap, Request};
 use http_body::Frame;
@@ -14,24 +14,25 @@ use tower::ServiceExt;
 /// The maximum message size.
 const MAX_BYTES: usize = 32 << 10;
 /// A valid response for any method: an empty header.
-const ANSWER: &[u8] = b"\0\0\0\0\x02\x0a\0";
+const RESPONSE: &[u8] = b"\0\0\0\0\x02\x0a\0";
 
-async fn answered(called: Called) -> Response {
-    let frames = called.into_body().collect().await;
+async fn fake_service(request: Request<Body>) -> Response {
+    let frames = request.into_body().collect().await;
     let frames = frames.map(|frames| frames.to_bytes()).unwrap_or_default();
     // The services get only complete messages within the size limit.
     let mut rest = &frames[..];
-    while let Some((head, behind)) = rest.split_first_chunk::<5>() {
-        let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
-        assert!(head[0] == 0 && behind.len() >= length, "{frames:?}");
+    while let Some((prefix, after_prefix)) = rest.split_first_chunk::<5>() {
+        let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
+        assert!(prefix[0] == 0 && after_prefix.len() >= length, "{frames:?}");
         assert!(length <= 2 * MAX_BYTES, "{length}");
-        rest = &behind[length..];
+        rest = &after_prefix[length..];
     }
     assert!(rest.is_empty(), "{rest:?}");
+
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", 0.into());
-    let answer = Ok::<_, io::Error>(Frame::data(Bytes::from_static(ANSWER)));
-    let frames = tokio_stream::iter([answer, Ok(Frame::trailers(trailers))]);
+    let response = Ok::<_, io::Error>(Frame::data(Bytes::from_static(RESPONSE)));
+    let frames = tokio_stream::iter([response, Ok(Frame::trailers(trailers))]);
     Response::builder()
         .header("content-type", "application/grpc")
         .body(Body::new(StreamBody::new(frames)))
@@ -45,11 +46,14 @@ pub(super) fn call(input: &[u8]) {
     };
     super::block_on(async {
         let gateway =
-            Gateway::new(Router::new().fallback(answered), MAX_BYTES, |body| body).unwrap();
+            Gateway::new(Router::new().fallback(fake_service), MAX_BYTES, |body| body).unwrap();
         let request: Request<Body> = request;
         // A stream ends when its requests end, so none of these calls blocks.
-        let response = gateway.router().oneshot(request).await;
-        let response = response.unwrap_or_else(|never| match never {});
+        let response = gateway
+            .router()
+            .oneshot(request)
+            .await
+            .unwrap_or_else(|never| match never {});
         let body = response.into_body().collect().await;
         let body = body.map(|body| body.to_bytes()).unwrap_or_default();
         // Every response is JSON, line by line, or plain text from the HTTP library.
@@ -66,43 +70,44 @@ pub(super) fn call(input: &[u8]) {
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {
-    let of = |path: &str, body: &str| format!("{path}\nauthorization: a.1\n\n{body}").into_bytes();
+    let seed =
+        |path: &str, body: &str| format!("{path}\nauthorization: a.1\n\n{body}").into_bytes();
     vec![
-        of(
+        seed(
             "/v3/kv/range",
             r#"{"key":"YQ==","range_end":"Yg==","limit":"5","sort_order":"DESCEND","sort_target":2}"#,
         ),
-        of(
+        seed(
             "/v3/kv/put",
             r#"{"key":"YQ==","value":"\u0059Q==","lease":7,"prevKv":true}"#,
         ),
-        of(
+        seed(
             "/v3/kv/txn",
             r#"{"compare":[{"key":"YQ==","target":"VALUE","result":"EQUAL","value":"Yg=="}],
                "success":[{"request_put":{"key":"YQ==","value":"Yg=="}},
                           {"request_txn":{"failure":[{"requestRange":{"key":"YQ=="}}]}}],
                "failure":[{"request_delete_range":{"key":"YQ=="}}]}"#,
         ),
-        of(
+        seed(
             "/v3/watch",
             "{\"create_request\":{\"key\":\"YQ==\",\"filters\":[\"NOPUT\",1],\"start_revision\":\"-1\"}}\n\
              {\"cancel_request\":{\"watch_id\":1e0}}{\"progress_request\":{}}",
         ),
-        of(
+        seed(
             "/v3/lease/grant",
             r#"{"TTL":60,"ID":"9223372036854775807"}"#,
         ),
-        of("/v3/lease/keepalive", r#"{"ID":7} {"ID":null}"#),
-        of(
+        seed("/v3/lease/keepalive", r#"{"ID":7} {"ID":null}"#),
+        seed(
             "/v3/cluster/member/add",
             r#"{"peerURLs":["http://a:1"],"isLearner":true}"#,
         ),
-        of("/v3/maintenance/snapshot", "{}"),
-        of(
+        seed("/v3/maintenance/snapshot", "{}"),
+        seed(
             "/v3/auth/role/grant",
             r#"{"name":"r","perm":{"permType":"READWRITE","key":"YQ==","range_end":"AA=="}}"#,
         ),
-        of(
+        seed(
             "/v3beta/election/campaign",
             r#"{"name":"YQ==","lease":1.0,"value":"Yg"}"#,
         ),

@@ -6,12 +6,13 @@ use bytes::Bytes;
 use mvcc::{CompactionProgress, Direction, Family, MemEngine, Read};
 use prost::Message;
 use proto::{
-    authpb::{Permission, UserAddOptions},
+    authpb::{Permission, UserAddOptions, permission},
     etcdserverpb::{
-        AlarmRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest,
-        AuthUserAddRequest, AuthUserGrantRoleRequest, CompactionRequest, DeleteRangeRequest,
-        InternalAuthenticateRequest, InternalRaftRequest, LeaseCheckpoint, LeaseCheckpointRequest,
-        LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestHeader,
+        AlarmRequest, AlarmType, AuthEnableRequest, AuthRoleAddRequest,
+        AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
+        CompactionRequest, DeleteRangeRequest, InternalAuthenticateRequest, InternalRaftRequest,
+        LeaseCheckpoint, LeaseCheckpointRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
+        RangeRequest, RequestHeader, alarm_request::AlarmAction,
     },
     membershippb::{Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest},
     raftpb::{ConfChange, Entry, EntryType, Message as RaftMessage, MessageType},
@@ -30,7 +31,8 @@ const NOW: Duration = Duration::from_secs(100);
 /// The row that depends on how entries were batched, because it records the store's peak size.
 const COUNTERS: &[u8] = b"cairn_store";
 /// The first byte of a conf change. Any other first byte marks a request.
-const CHANGE: u8 = 1;
+const CONF_CHANGE: u8 = 1;
+const REQUEST: u8 = 0;
 
 /// The entries of an input that may be proposed.
 fn entries(input: &[u8]) -> Vec<Entry> {
@@ -40,7 +42,7 @@ fn entries(input: &[u8]) -> Vec<Entry> {
             continue;
         };
         let kind = match *kind {
-            CHANGE => EntryType::EntryConfChange,
+            CONF_CHANGE => EntryType::EntryConfChange,
             _ => EntryType::EntryNormal,
         };
         let entry = Entry {
@@ -72,10 +74,12 @@ fn compact(machine: &mut Machine<MemEngine>) {
 fn rows(engine: &MemEngine) -> Vec<(Family, Vec<u8>, Vec<u8>)> {
     let mut rows = Vec::new();
     for family in Family::ALL {
-        let cursor = engine.scan(family, b"", None, Direction::Ascending);
-        let mut cursor = cursor.unwrap();
+        let mut cursor = engine
+            .scan(family, b"", None, Direction::Ascending)
+            .unwrap();
         while cursor.is_valid() {
-            let (key, value) = (cursor.key().to_vec(), cursor.value().to_vec());
+            let key = cursor.key().to_vec();
+            let value = cursor.value().to_vec();
             if key != COUNTERS {
                 rows.push((family, key, value));
             }
@@ -86,7 +90,7 @@ fn rows(engine: &MemEngine) -> Vec<(Family, Vec<u8>, Vec<u8>)> {
 }
 
 /// The engine of a machine that an input was applied to.
-pub(super) fn of(input: &[u8]) -> Arc<MemEngine> {
+pub(super) fn engine_after(input: &[u8]) -> Arc<MemEngine> {
     let engine = Arc::new(MemEngine::new());
     let mut machine = open(&engine);
     machine.apply(&entries(input), NOW, &|_| false).unwrap();
@@ -100,6 +104,7 @@ pub(super) fn apply(input: &[u8]) {
         // Applying an empty batch would only write the applied index. The server never does that.
         return;
     }
+
     // Apply one by one with all replies, as a leader does.
     let one_by_one = Arc::new(MemEngine::new());
     let mut leader = open(&one_by_one);
@@ -116,9 +121,10 @@ pub(super) fn apply(input: &[u8]) {
         assert!(
             events
                 .iter()
-                .all(|of| of.revision <= outcome.published.view.revision())
+                .all(|event| event.revision <= outcome.published.view.revision())
         );
     }
+
     // Apply all at once, without replies.
     let at_once = Arc::new(MemEngine::new());
     let mut follower = open(&at_once);
@@ -128,122 +134,150 @@ pub(super) fn apply(input: &[u8]) {
         published.view.revision(),
         follower.published().view.revision()
     );
+
     compact(&mut leader);
     compact(&mut follower);
     assert_eq!(rows(&one_by_one), rows(&at_once));
     let checked = leader.published().view.check();
     assert!(checked.is_ok(), "{checked:?}");
+
     // Permission checks do not panic, even for invalid ranges.
     let auth = &leader.published().auth;
     for entry in &entries {
         let data = entry.data.as_deref().unwrap_or_default();
         let (key, end) = data.split_at(data.len() / 2);
         for user in ["ann", "root", ""] {
-            let by = AuthInfo {
+            let user_info = AuthInfo {
                 username: user.to_owned(),
                 revision: auth.revision(),
             };
-            let _ = auth.check_read(&by, key, end);
-            let _ = auth.check_write(&by, end, key);
+            let _ = auth.check_read(&user_info, key, end);
+            let _ = auth.check_write(&user_info, end, key);
         }
     }
+
     drop(leader);
     // A restart finds the same state.
-    let again = open(&one_by_one).published();
-    assert_eq!(again.applied.index, entries.len() as u64);
-    assert_eq!(again.view.revision(), published.view.revision());
-    assert_eq!(again.members, published.members);
-    assert_eq!(again.alarms, published.alarms);
+    let restarted = open(&one_by_one).published();
+    assert_eq!(restarted.applied.index, entries.len() as u64);
+    assert_eq!(restarted.view.revision(), published.view.revision());
+    assert_eq!(restarted.members, published.members);
+    assert_eq!(restarted.alarms, published.alarms);
 }
 
 /// Requests of all kinds, with increasing IDs.
 pub(super) fn seeds() -> Vec<Vec<u8>> {
-    let key = || Bytes::from_static(b"a");
-    let request = |id: u64, spoil: fn(&mut InternalRaftRequest)| {
-        let mut request = InternalRaftRequest {
-            header: Some(RequestHeader {
-                id,
-                username: String::new(),
-                auth_revision: 1,
-            }),
-            ..InternalRaftRequest::default()
-        };
-        spoil(&mut request);
-        [vec![0], request.encode_to_vec()].concat()
-    };
-    let change = |change: ConfChange| [vec![CHANGE], change.encode_to_vec()].concat();
-    let member = |id: u64, is_learner| Member {
-        id,
-        peer_urls: vec![format!("http://10.0.0.{id}:2380")],
-        is_learner,
-        ..Member::default()
-    };
-    let put = |r: &mut InternalRaftRequest| {
-        r.put = Some(PutRequest {
-            key: Bytes::from_static(b"a"),
-            value: vec![b'v'; 1500].into(),
-            ..PutRequest::default()
-        });
-    };
-    let leased = |r: &mut InternalRaftRequest| {
-        r.put = Some(PutRequest {
-            key: Bytes::from_static(b"b"),
-            value: Bytes::from_static(b"w"),
-            lease: 7,
-            prev_kv: true,
-            ..PutRequest::default()
-        });
-    };
-    let keys = vec![
-        request(1, put),
-        request(2, |r| {
-            r.lease_grant = Some(LeaseGrantRequest { id: 7, ttl: 60 })
+    let all = [key_pieces(), cluster_pieces(), auth_pieces()];
+    let combined = all.concat();
+    all.into_iter().chain([combined]).map(join).collect()
+}
+
+/// The piece for a request with this ID and an auth revision of 1. `fill` sets its content.
+fn request_piece(id: u64, fill: impl FnOnce(&mut InternalRaftRequest)) -> Vec<u8> {
+    piece_at_auth_revision(id, 1, fill)
+}
+
+fn piece_at_auth_revision(
+    id: u64,
+    auth_revision: u64,
+    fill: impl FnOnce(&mut InternalRaftRequest),
+) -> Vec<u8> {
+    let mut request = InternalRaftRequest {
+        header: Some(RequestHeader {
+            id,
+            username: String::new(),
+            auth_revision,
         }),
-        request(3, leased),
-        request(4, |r| r.txn = Some(requests::transaction())),
-        request(5, |r| {
-            r.range = Some(RangeRequest {
+        ..InternalRaftRequest::default()
+    };
+    fill(&mut request);
+    [vec![REQUEST], request.encode_to_vec()].concat()
+}
+
+fn large_put(request: &mut InternalRaftRequest) {
+    request.put = Some(PutRequest {
+        key: Bytes::from_static(b"a"),
+        value: vec![b'v'; 1500].into(),
+        ..PutRequest::default()
+    });
+}
+
+fn leased_put(request: &mut InternalRaftRequest) {
+    request.put = Some(PutRequest {
+        key: Bytes::from_static(b"b"),
+        value: Bytes::from_static(b"w"),
+        lease: 7,
+        prev_kv: true,
+        ..PutRequest::default()
+    });
+}
+
+/// Requests for keys and leases.
+fn key_pieces() -> Vec<Vec<u8>> {
+    vec![
+        request_piece(1, large_put),
+        request_piece(2, |request| {
+            request.lease_grant = Some(LeaseGrantRequest { id: 7, ttl: 60 })
+        }),
+        request_piece(3, leased_put),
+        request_piece(4, |request| request.txn = Some(requests::transaction())),
+        request_piece(5, |request| {
+            request.range = Some(RangeRequest {
                 key: Bytes::from_static(b"a"),
                 range_end: Bytes::from_static(b"\0"),
                 ..RangeRequest::default()
             });
         }),
-        request(6, |r| {
-            r.delete_range = Some(DeleteRangeRequest {
+        request_piece(6, |request| {
+            request.delete_range = Some(DeleteRangeRequest {
                 key: Bytes::from_static(b"a"),
                 range_end: Bytes::from_static(b"b"),
                 prev_kv: true,
             });
         }),
-        request(7, put),
-        request(8, |r| {
-            r.compaction = Some(CompactionRequest {
+        request_piece(7, large_put),
+        request_piece(8, |request| {
+            request.compaction = Some(CompactionRequest {
                 revision: 3,
                 physical: true,
             });
         }),
-        request(9, |r| {
-            r.lease_checkpoint = Some(LeaseCheckpointRequest {
+        request_piece(9, |request| {
+            request.lease_checkpoint = Some(LeaseCheckpointRequest {
                 checkpoints: vec![LeaseCheckpoint {
                     id: 7,
                     remaining_ttl: 30,
                 }],
             });
         }),
-        request(10, |r| r.lease_revoke = Some(LeaseRevokeRequest { id: 7 })),
-    ];
-    let cluster = vec![
+        request_piece(10, |request| {
+            request.lease_revoke = Some(LeaseRevokeRequest { id: 7 })
+        }),
+    ]
+}
+
+/// Changes of members, the cluster version and alarms.
+fn cluster_pieces() -> Vec<Vec<u8>> {
+    let change = |change: ConfChange| [vec![CONF_CHANGE], change.encode_to_vec()].concat();
+    let member = |id: u64, is_learner| Member {
+        id,
+        peer_urls: vec![format!("http://10.0.0.{id}:2380")],
+        is_learner,
+        ..Member::default()
+    };
+
+    vec![
         change(members::add(1, &member(1, false))),
         change(members::add(2, &member(2, true))),
         change(members::promote(3, 2)),
         change(members::update(4, &member(1, false))),
-        request(5, |r| {
-            r.cluster_version_set = Some(ClusterVersionSetRequest {
+        request_piece(5, |request| {
+            request.cluster_version_set = Some(ClusterVersionSetRequest {
                 ver: "3.7.0".to_owned(),
             });
         }),
-        request(6, |r| {
-            r.cluster_member_attr_set = Some(ClusterMemberAttrSetRequest {
+        request_piece(6, |request| {
+            request.cluster_member_attr_set = Some(ClusterMemberAttrSetRequest {
                 member_id: 1,
                 member_attributes: Some(Attributes {
                     name: "one".to_owned(),
@@ -251,96 +285,82 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
                 }),
             });
         }),
-        request(7, |r| {
-            r.alarm = Some(AlarmRequest {
-                action: 1,
+        request_piece(7, |request| {
+            request.alarm = Some(AlarmRequest {
+                action: AlarmAction::Activate as i32,
                 member_id: 1,
-                alarm: 1,
+                alarm: AlarmType::Nospace as i32,
             });
         }),
         change(members::remove(8, 2)),
-    ];
-    let user = |name: &str| AuthUserAddRequest {
-        name: name.to_owned(),
-        options: Some(UserAddOptions { no_password: true }),
-        ..AuthUserAddRequest::default()
+    ]
+}
+
+/// Creates users and a role, enables authentication, and writes with it.
+fn auth_pieces() -> Vec<Vec<u8>> {
+    let add_user = |id: u64, name: &str| {
+        piece_at_auth_revision(id, 0, |request| {
+            request.auth_user_add = Some(AuthUserAddRequest {
+                name: name.to_owned(),
+                options: Some(UserAddOptions { no_password: true }),
+                ..AuthUserAddRequest::default()
+            });
+        })
     };
-    let granted = |id: u64, user: &str, role: &str| {
-        let request = InternalRaftRequest {
-            header: Some(RequestHeader {
-                id,
-                ..RequestHeader::default()
-            }),
-            auth_user_grant_role: Some(AuthUserGrantRoleRequest {
+    let grant_role = |id: u64, user: &str, role: &str| {
+        piece_at_auth_revision(id, 0, |request| {
+            request.auth_user_grant_role = Some(AuthUserGrantRoleRequest {
                 user: user.to_owned(),
                 role: role.to_owned(),
-            }),
-            ..InternalRaftRequest::default()
-        };
-        [vec![0], request.encode_to_vec()].concat()
+            });
+        })
     };
-    let add_user = |id: u64, name: &str| {
-        let request = InternalRaftRequest {
-            header: Some(RequestHeader {
-                id,
-                ..RequestHeader::default()
-            }),
-            auth_user_add: Some(user(name)),
-            ..InternalRaftRequest::default()
-        };
-        [vec![0], request.encode_to_vec()].concat()
-    };
-    let permission = |id: u64, end: &'static [u8]| {
-        let request = InternalRaftRequest {
-            header: Some(RequestHeader {
-                id,
-                ..RequestHeader::default()
-            }),
-            auth_role_grant_permission: Some(AuthRoleGrantPermissionRequest {
+    let grant_permission = |id: u64, end: &'static [u8]| {
+        piece_at_auth_revision(id, 0, |request| {
+            request.auth_role_grant_permission = Some(AuthRoleGrantPermissionRequest {
                 name: "role".to_owned(),
                 perm: Some(Permission {
-                    perm_type: 2,
-                    key: key(),
+                    perm_type: permission::Type::Readwrite as i32,
+                    key: Bytes::from_static(b"a"),
                     range_end: Bytes::from_static(end),
                 }),
-            }),
-            ..InternalRaftRequest::default()
-        };
-        [vec![0], request.encode_to_vec()].concat()
+            });
+        })
     };
-    let add_role = |r: &mut InternalRaftRequest| {
-        r.auth_role_add = Some(AuthRoleAddRequest {
+    let add_role = |request: &mut InternalRaftRequest| {
+        request.auth_role_add = Some(AuthRoleAddRequest {
             name: "role".to_owned(),
         });
     };
-    let mut auth = vec![
+    let by_ann = |request: &mut InternalRaftRequest| {
+        request.header = Some(RequestHeader {
+            id: 12,
+            username: "ann".to_owned(),
+            auth_revision: 8,
+        });
+        request.txn = Some(requests::transaction());
+    };
+
+    vec![
         add_user(1, "root"),
-        granted(2, "root", "root"),
+        grant_role(2, "root", "root"),
         add_user(3, "ann"),
-        request(4, add_role),
-        permission(5, b"c"),
-        permission(6, b"\0"),
-        granted(7, "ann", "role"),
-        request(8, |r| r.auth_enable = Some(AuthEnableRequest {})),
-        request(9, |r| {
-            r.authenticate = Some(InternalAuthenticateRequest {
+        request_piece(4, add_role),
+        grant_permission(5, b"c"),
+        grant_permission(6, b"\0"),
+        grant_role(7, "ann", "role"),
+        request_piece(8, |request| {
+            request.auth_enable = Some(AuthEnableRequest {})
+        }),
+        request_piece(9, |request| {
+            request.authenticate = Some(InternalAuthenticateRequest {
                 name: "ann".to_owned(),
                 password: String::new(),
                 simple_token: "abcdefgh".to_owned(),
             });
         }),
-        request(10, put),
-    ];
-    auth.push(request(11, leased));
-    let by_ann = |r: &mut InternalRaftRequest| {
-        r.header = Some(RequestHeader {
-            id: 12,
-            username: "ann".to_owned(),
-            auth_revision: 8,
-        });
-        r.txn = Some(requests::transaction());
-    };
-    auth.push(request(12, by_ann));
-    let all = [keys.clone(), cluster.clone(), auth.clone()].concat();
-    [keys, cluster, auth, all].into_iter().map(join).collect()
+        request_piece(10, large_put),
+        request_piece(11, leased_put),
+        request_piece(12, by_ann),
+    ]
 }

@@ -13,24 +13,30 @@ use prost::Message as _;
 use proto::{
     etcdserverpb::{LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse},
     leasepb::LeaseInternalRequest,
-    raftpb::{Entry, Message, MessageType, Snapshot, SnapshotMetadata},
+    raftpb::{Entry, EntryType, Message, MessageType, Snapshot, SnapshotMetadata},
 };
 use state::{Error, Member, Version, validate};
 use tokio_stream::StreamExt as _;
 use tower::ServiceExt;
 
-const OWN: u64 = 1;
+const LOCAL_ID: u64 = 1;
+/// The member that sends.
+const PEER_ID: u64 = 2;
+/// A member that the handler reports as removed.
+const REMOVED_ID: u64 = 9;
 const CLUSTER: u64 = 0xc;
+/// The first byte of a frame of the append stream that has only entries.
+const ENTRIES_FRAME: u8 = 1;
 /// Unused: the target makes no outgoing calls.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Decodes the input both in chunks and at once. The first byte selects the stream and the chunk size. Both
-/// ways must give the same messages.
+/// Decodes the input both in chunks and at once. Both ways must give the same messages. The lowest bit of the first
+/// byte selects the stream, and the other bits are the chunk size minus one.
 pub(super) fn streams(input: &[u8]) {
-    let (&size, frames) = input.split_first().unwrap_or((&0, &[]));
-    let stream = Stream::BOTH[usize::from(size % 2)];
+    let (&selector, frames) = input.split_first().unwrap_or((&0, &[]));
+    let stream = Stream::BOTH[usize::from(selector % 2)];
     let decode = |size: usize| {
-        let mut decoder = Decoder::new(stream, OWN, 2);
+        let mut decoder = Decoder::new(stream, LOCAL_ID, PEER_ID);
         let mut messages = Vec::new();
         for piece in frames.chunks(size) {
             match decoder.feed(piece) {
@@ -41,31 +47,35 @@ pub(super) fn streams(input: &[u8]) {
         }
         (messages, false)
     };
-    let (at_once, bad) = decode(usize::MAX);
-    let (in_pieces, bad_in_pieces) = decode(usize::from(size / 2) + 1);
-    assert_eq!(bad, bad_in_pieces);
-    assert!(bad || at_once == in_pieces);
+
+    let (at_once, has_failed) = decode(usize::MAX);
+    let (in_pieces, has_failed_in_pieces) = decode(usize::from(selector / 2) + 1);
+    assert_eq!(has_failed, has_failed_in_pieces);
+    assert!(has_failed || at_once == in_pieces);
+
     for message in &in_pieces {
         let _ = validate::admit_message(message);
         // An accepted message can be encoded and decoded again.
-        let frame = Stream::of(message).encode(message);
-        let mut again = Decoder::new(Stream::of(message), OWN, 2);
-        let again = again.feed(&frame).unwrap();
-        assert!(again.len() <= 1);
+        let frame = Stream::for_message(message).encode(message);
+        let decoded = Decoder::new(Stream::for_message(message), LOCAL_ID, PEER_ID)
+            .feed(&frame)
+            .unwrap();
+        assert!(decoded.len() <= 1);
     }
 }
 
+/// A `MsgApp` with the one entry after `index`.
 fn append(index: u64) -> Message {
     Message {
         r#type: Some(MessageType::MsgApp as i32),
-        from: Some(2),
-        to: Some(OWN),
+        from: Some(PEER_ID),
+        to: Some(LOCAL_ID),
         term: Some(3),
         log_term: Some(3),
         index: Some(index),
         commit: Some(index),
         entries: vec![Entry {
-            r#type: Some(0),
+            r#type: Some(EntryType::EntryNormal as i32),
             term: Some(3),
             index: Some(index + 1),
             data: Some(Bytes::from_static(b"data")),
@@ -75,29 +85,35 @@ fn append(index: u64) -> Message {
 }
 
 pub(super) fn stream_seeds() -> Vec<Vec<u8>> {
-    let seed = |stream: Stream, size: u8| {
-        let mut bytes = vec![size * 2 + u8::from(stream == Stream::Append)];
+    let seed = |stream: Stream, chunk_size: u8| {
+        // The first byte as `streams` reads it.
+        let mut bytes = vec![chunk_size * 2 + u8::from(stream == Stream::Append)];
         for index in 1..4 {
             bytes.extend(stream.heartbeat());
             bytes.extend(stream.encode(&append(index)));
         }
         bytes
     };
-    // Entries that continue the previous frame, which only etcd sends.
-    let mut entries = seed(Stream::Append, 5);
-    entries.push(1);
-    entries.extend(2u64.to_be_bytes());
-    for index in 5..7 {
+
+    // Only etcd sends this frame, which continues the previous one: its type, the number of entries, each entry after
+    // its length, and the commit index.
+    let entry_count: u64 = 2;
+    let commit_index: u64 = 4;
+    let mut with_entries_frame = seed(Stream::Append, 5);
+    with_entries_frame.push(ENTRIES_FRAME);
+    with_entries_frame.extend(entry_count.to_be_bytes());
+    for index in 5..5 + entry_count {
         let entry = append(index).entries[0].encode_to_vec();
-        entries.extend((entry.len() as u64).to_be_bytes());
-        entries.extend(entry);
+        with_entries_frame.extend((entry.len() as u64).to_be_bytes());
+        with_entries_frame.extend(entry);
     }
-    entries.extend(4u64.to_be_bytes());
+    with_entries_frame.extend(commit_index.to_be_bytes());
+
     vec![
         seed(Stream::Message, 0),
         seed(Stream::Message, 100),
         seed(Stream::Append, 2),
-        entries,
+        with_entries_frame,
     ]
 }
 
@@ -130,9 +146,9 @@ pub(super) fn file_seeds() -> Vec<Vec<u8>> {
 }
 
 /// A member that accepts everything.
-struct Taking;
+struct AcceptingHandler;
 
-impl Handler for Taking {
+impl Handler for AcceptingHandler {
     fn step(&self, message: Message) -> HandlerFuture<'_, ()> {
         let _ = validate::admit_message(&message);
         Box::pin(async {})
@@ -167,7 +183,7 @@ impl Handler for Taking {
     fn removed(&self) {}
 
     fn is_removed(&self, id: u64) -> bool {
-        id == 9
+        id == REMOVED_ID
     }
 
     fn members(&self) -> Vec<Member> {
@@ -239,9 +255,10 @@ pub(super) fn requests(input: &[u8]) {
     let Some(request) = super::request(input, method) else {
         return;
     };
+
     super::block_on(async {
         let config = Config {
-            member_id: OWN,
+            member_id: LOCAL_ID,
             cluster_id: CLUSTER,
             peer_urls: Vec::new(),
             version: Version::new(3, 7, 3),
@@ -253,21 +270,25 @@ pub(super) fn requests(input: &[u8]) {
         let transport = Transport::new(
             config,
             Client::new(tls, TIMEOUT, None),
-            Arc::new(Taking),
+            Arc::new(AcceptingHandler),
             tokio::runtime::Handle::current(),
         );
-        let response = router(transport).oneshot(request).await;
-        let response = response.unwrap_or_else(|never| match never {});
+
+        let response = router(transport)
+            .oneshot(request)
+            .await
+            .unwrap_or_else(|never| match never {});
         assert_ne!(response.status().as_u16(), 500, "{:?}", response.status());
         let _ = response.into_body().collect().await;
     });
 }
 
 pub(super) fn request_seeds() -> Vec<Vec<u8>> {
-    let of = |path: &str, body: &[u8]| {
+    let seed = |path: &str, body: &[u8]| {
         let head = format!("{path}\nx-etcd-cluster-id: c\nx-server-from: 2\nx-raft-to: 1\n\n");
         [head.as_bytes(), body].concat()
     };
+
     let snapshot = Message {
         r#type: Some(MessageType::MsgSnap as i32),
         snapshot: Some(Snapshot {
@@ -286,16 +307,17 @@ pub(super) fn request_seeds() -> Vec<Vec<u8>> {
     let internal = LeaseInternalRequest {
         lease_time_to_live_request: Some(LeaseTimeToLiveRequest { id: 7, keys: true }),
     };
+
     vec![
-        of("/raft", &append(3).encode_to_vec()),
-        of("/raft/snapshot", &snapshot),
-        of("/raft/probing", b""),
-        of("/raft/stream/msgapp/2", b""),
-        of("/members", b""),
-        of("/members/hashkv", br#"{"revision":7}"#),
-        of("/members/promote/1", b""),
-        of("/leases", &LeaseKeepAliveRequest { id: 7 }.encode_to_vec()),
-        of("/leases/internal", &internal.encode_to_vec()),
-        of("/version", b"x"),
+        seed("/raft", &append(3).encode_to_vec()),
+        seed("/raft/snapshot", &snapshot),
+        seed("/raft/probing", b""),
+        seed("/raft/stream/msgapp/2", b""),
+        seed("/members", b""),
+        seed("/members/hashkv", br#"{"revision":7}"#),
+        seed("/members/promote/1", b""),
+        seed("/leases", &LeaseKeepAliveRequest { id: 7 }.encode_to_vec()),
+        seed("/leases/internal", &internal.encode_to_vec()),
+        seed("/version", b"x"),
     ]
 }

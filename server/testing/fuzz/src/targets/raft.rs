@@ -11,13 +11,13 @@ use proto::raftpb::{
 
 use super::{join, pieces};
 
-const OWN: u64 = 1;
+const LOCAL_ID: u64 = 1;
 /// The first byte of a piece that advances the clock.
 const TICKS: u8 = 0xf0;
 /// The maximum number of outputs for one input: no input may cause endless work.
 const MAX_OUTPUTS: usize = 1000;
 
-fn change(node: u64) -> Entry {
+fn add_member_entry(node: u64) -> Entry {
     let change = ConfChange {
         id: Some(node),
         r#type: Some(ConfChangeType::ConfChangeAddNode as i32),
@@ -49,7 +49,7 @@ struct Node {
 
 impl Node {
     fn new() -> Self {
-        let mut log: Vec<Entry> = (1..=3).map(change).collect();
+        let mut log: Vec<Entry> = (1..=3).map(add_member_entry).collect();
         log.extend((4..=8).map(|index| entry(index, 1 + index / 6)));
         let boot = Boot {
             hard_state: HardState {
@@ -64,13 +64,13 @@ impl Node {
             last_term: 2,
             ..Boot::default()
         };
-        let driver = Driver::new(Config::new(OWN), boot).unwrap();
+        let driver = Driver::new(Config::new(LOCAL_ID), boot).unwrap();
         Self { driver, log }
     }
 
     /// Handles all outputs of the driver, with a disk that is fast and never fails. Returns false if the process would
     /// exit.
-    fn work(&mut self) -> bool {
+    fn drain_outputs(&mut self) -> bool {
         for _ in 0..MAX_OUTPUTS {
             let Some(output) = self.driver.poll() else {
                 return true;
@@ -90,6 +90,7 @@ impl Node {
                 self.driver
                     .report_applied(install.index.unwrap_or_default());
             }
+
             for entry in output.apply {
                 if entry.r#type == Some(EntryType::EntryConfChange as i32) {
                     let data = entry.data.clone().unwrap_or_default();
@@ -103,12 +104,16 @@ impl Node {
                 }
                 self.driver.report_applied(entry.index.unwrap_or_default());
             }
+
             if let Some(fetch) = output.fetch {
                 let wanted = fetch.lo..fetch.hi;
-                let found = self.log.iter();
-                let found = found.filter(|one| wanted.contains(&one.index.unwrap_or_default()));
-                let found = found.cloned().collect();
-                if self.driver.report_fetched(fetch, found).is_err() {
+                let entries = self
+                    .log
+                    .iter()
+                    .filter(|item| wanted.contains(&item.index.unwrap_or_default()))
+                    .cloned()
+                    .collect();
+                if self.driver.report_fetched(fetch, entries).is_err() {
                     return false;
                 }
             }
@@ -122,16 +127,17 @@ impl Node {
 
 pub(super) fn step(input: &[u8]) {
     let mut node = Node::new();
-    if !node.work() {
+    if !node.drain_outputs() {
         return;
     }
+
     for piece in pieces(input) {
         match piece.split_first() {
             Some((&TICKS, rest)) => {
                 let ticks = rest.first().copied().unwrap_or(1) % 64;
                 for _ in 0..ticks {
                     node.driver.tick(0);
-                    if !node.work() {
+                    if !node.drain_outputs() {
                         return;
                     }
                 }
@@ -140,7 +146,7 @@ pub(super) fn step(input: &[u8]) {
                 let Ok(mut message) = Message::decode(piece) else {
                     continue;
                 };
-                message.to = Some(OWN);
+                message.to = Some(LOCAL_ID);
                 if node
                     .driver
                     .step(message)
@@ -150,7 +156,8 @@ pub(super) fn step(input: &[u8]) {
                 }
             }
         }
-        if !node.work() {
+
+        if !node.drain_outputs() {
             return;
         }
         let status = node.driver.status();
@@ -163,7 +170,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let message = |kind: MessageType, from: u64, term: u64| Message {
         r#type: Some(kind as i32),
         from: Some(from),
-        to: Some(OWN),
+        to: Some(LOCAL_ID),
         term: Some(term),
         ..Message::default()
     };
@@ -175,15 +182,18 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
             entries,
             ..message(MessageType::MsgApp, 2, term)
         };
-    let all = |messages: &[Message]| join(messages.iter().map(|one| one.encode_to_vec()));
+    let join_messages =
+        |messages: &[Message]| join(messages.iter().map(|item| item.encode_to_vec()));
     let ticks = |n: u8| join([[TICKS, n]]);
-    let follows = all(&[
+
+    let as_follower = join_messages(&[
         append(3, (2, 8), vec![entry(9, 3), entry(10, 3)], 8),
         append(3, (3, 10), vec![entry(11, 3)], 11),
         message(MessageType::MsgHeartbeat, 2, 3),
         append(4, (3, 9), vec![entry(10, 4)], 10),
     ]);
-    let votes = all(&[
+
+    let votes = join_messages(&[
         Message {
             log_term: Some(2),
             index: Some(8),
@@ -195,9 +205,10 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
             ..message(MessageType::MsgVote, 3, 3)
         },
     ]);
-    let leads = [
+
+    let as_leader = [
         ticks(25),
-        all(&[
+        join_messages(&[
             message(MessageType::MsgPreVoteResp, 2, 3),
             message(MessageType::MsgVoteResp, 2, 3),
             Message {
@@ -228,6 +239,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         ticks(12),
     ]
     .concat();
+
     let snapshot = Snapshot {
         metadata: Some(SnapshotMetadata {
             conf_state: Some(ConfState {
@@ -239,7 +251,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         }),
         data: None,
     };
-    let installs = all(&[
+    let snapshot_install = join_messages(&[
         Message {
             snapshot: Some(snapshot),
             ..message(MessageType::MsgSnap, 2, 3)
@@ -247,5 +259,5 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         append(3, (3, 20), vec![entry(21, 3)], 21),
         message(MessageType::MsgTimeoutNow, 2, 3),
     ]);
-    vec![follows, votes, leads, installs]
+    vec![as_follower, votes, as_leader, snapshot_install]
 }

@@ -5,7 +5,11 @@ use prost::Message;
 use proto::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, InternalRaftRequest, PutRequest, RangeRequest, RequestHeader,
-        RequestOp, TxnRequest, WatchRequest, compare, request_op::Request, watch_request,
+        RequestOp, TxnRequest, WatchRequest, compare,
+        range_request::{SortOrder, SortTarget},
+        request_op::Request,
+        watch_create_request::FilterType,
+        watch_request,
     },
     text::Text,
 };
@@ -18,15 +22,18 @@ pub(super) fn check(input: &[u8]) {
         let _ = checks::range(&range);
         let _ = Text(&range).to_string();
     }
+
     if let Ok(put) = PutRequest::decode(input) {
         let _ = checks::put(&put);
         assert!(cost::put(&put) >= 0);
         let _ = Text(&put).to_string();
     }
+
     if let Ok(delete) = DeleteRangeRequest::decode(input) {
         let _ = checks::delete_range(&delete);
         let _ = Text(&delete).to_string();
     }
+
     if let Ok(txn) = TxnRequest::decode(input) {
         assert!(cost::txn(&txn) >= 0);
         let _ = Text(&txn).to_string();
@@ -41,11 +48,12 @@ pub(super) fn check(input: &[u8]) {
             };
             // What may be proposed can be decoded by every member.
             if validate::check_request(&request).is_ok() {
-                let again = InternalRaftRequest::decode(&request.encode_to_vec()[..]);
-                assert_eq!(again.as_ref(), Ok(&request));
+                let decoded = InternalRaftRequest::decode(&request.encode_to_vec()[..]);
+                assert_eq!(decoded.as_ref(), Ok(&request));
             }
         }
     }
+
     let _ = WatchRequest::decode(input);
 }
 
@@ -62,8 +70,8 @@ pub(super) fn transaction() -> TxnRequest {
             key: "a".into(),
             range_end: "c".into(),
             limit: 2,
-            sort_order: 2,
-            sort_target: 3,
+            sort_order: SortOrder::Descend as i32,
+            sort_target: SortTarget::Mod as i32,
             ..RangeRequest::default()
         })),
     };
@@ -81,10 +89,11 @@ pub(super) fn transaction() -> TxnRequest {
             ..TxnRequest::default()
         })),
     };
+
     TxnRequest {
         compare: vec![Compare {
-            result: 1,
-            target: 3,
+            result: compare::CompareResult::Greater as i32,
+            target: compare::CompareTarget::Value as i32,
             key: "a".into(),
             range_end: "b".into(),
             target_union: Some(compare::TargetUnion::Value("v".into())),
@@ -100,8 +109,8 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         range_end: "b".into(),
         limit: 5,
         revision: 3,
-        sort_order: 1,
-        sort_target: 4,
+        sort_order: SortOrder::Ascend as i32,
+        sort_target: SortTarget::Value as i32,
         serializable: true,
         min_mod_revision: 2,
         ..RangeRequest::default()
@@ -119,11 +128,12 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
                 key: "a".into(),
                 range_end: "b".into(),
                 start_revision: 2,
-                filters: vec![0, 1],
+                filters: vec![FilterType::Noput as i32, FilterType::Nodelete as i32],
                 ..Default::default()
             },
         )),
     };
+
     vec![
         range.encode_to_vec(),
         put.encode_to_vec(),

@@ -73,13 +73,13 @@ pub(super) fn record(input: &[u8]) {
     if let Ok(record) = Record::parse(&text) {
         // It becomes the name of a file.
         assert!(!record.record_id.contains(['/', '\0']) && !record.record_id.is_empty());
-        let again = serde_json::to_string(&record).unwrap();
-        assert_eq!(Record::parse(&again), Ok(record));
+        let encoded = serde_json::to_string(&record).unwrap();
+        assert_eq!(Record::parse(&encoded), Ok(record));
     }
     if let Ok(identity) = serde_json::from_slice::<Identity>(input) {
-        let again = serde_json::to_vec(&identity).unwrap();
+        let encoded = serde_json::to_vec(&identity).unwrap();
         assert_eq!(
-            serde_json::from_slice::<Identity>(&again).unwrap(),
+            serde_json::from_slice::<Identity>(&encoded).unwrap(),
             identity
         );
     }
@@ -101,6 +101,7 @@ pub(super) fn texts(input: &[u8]) {
     let _ = auth::token_index(&text);
     mcp::check_parsers(input);
     let _ = Version::of_release(&text);
+
     let v2_store = proto::raftpb::Snapshot {
         data: Some(input.to_vec().into()),
         metadata: None,
@@ -111,13 +112,14 @@ pub(super) fn texts(input: &[u8]) {
         ..Default::default()
     });
     let _ = survey.old_cluster(&v2_store);
+
     if let Ok(version) = text.parse::<Version>() {
         assert_eq!(version.to_string().parse(), Ok(version));
     }
     if let Ok(member) = serde_json::from_slice::<state::Member>(input) {
-        let again = serde_json::to_vec(&member).unwrap();
+        let encoded = serde_json::to_vec(&member).unwrap();
         assert_eq!(
-            serde_json::from_slice::<state::Member>(&again).unwrap(),
+            serde_json::from_slice::<state::Member>(&encoded).unwrap(),
             member
         );
     }

@@ -9,7 +9,7 @@ use rcgen::{
 };
 
 /// A valid file of each kind, used for the files that an input does not replace.
-struct Good {
+struct ValidFiles {
     certificate: String,
     key: String,
     ca: String,
@@ -17,14 +17,17 @@ struct Good {
     crl_der: Vec<u8>,
 }
 
-static GOOD: LazyLock<Good> = LazyLock::new(|| {
+static VALID_FILES: LazyLock<ValidFiles> = LazyLock::new(|| {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
     let key = KeyPair::generate().unwrap();
     let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
-    let leaf = CertificateParams::new(names).unwrap();
-    let leaf = leaf.signed_by(&key, &ca).unwrap();
+    let leaf = CertificateParams::new(names)
+        .unwrap()
+        .signed_by(&key, &ca)
+        .unwrap();
+
     let day = |day| rcgen::date_time_ymd(2024, 1, day);
     let revoked = RevokedCertParams {
         serial_number: SerialNumber::from(7u64),
@@ -32,7 +35,7 @@ static GOOD: LazyLock<Good> = LazyLock::new(|| {
         reason_code: None,
         invalidity_date: None,
     };
-    let list = CertificateRevocationListParams {
+    let crl = CertificateRevocationListParams {
         this_update: day(1),
         next_update: day(2),
         crl_number: SerialNumber::from(1u64),
@@ -40,34 +43,46 @@ static GOOD: LazyLock<Good> = LazyLock::new(|| {
         revoked_certs: vec![revoked],
         key_identifier_method: KeyIdMethod::Sha256,
     };
-    let list = list.signed_by(&ca).unwrap();
-    Good {
+    let crl = crl.signed_by(&ca).unwrap();
+
+    ValidFiles {
         certificate: leaf.pem(),
         key: key.serialize_pem(),
         ca: ca.pem(),
-        crl_pem: list.pem().unwrap(),
-        crl_der: list.der().to_vec(),
+        crl_pem: crl.pem().unwrap(),
+        crl_der: crl.der().to_vec(),
     }
 });
+
+// The kinds of files.
+const CERTIFICATE: u8 = 0;
+const KEY: u8 = 1;
+const CA: u8 = 2;
+const CRL: u8 = 3;
 
 /// The first byte selects the kind of file, and the rest is its content.
 pub(super) fn load(input: &[u8]) {
     let (kind, content) = input.split_first().unwrap_or((&0, &[]));
-    let good = &*GOOD;
+    let valid = &*VALID_FILES;
     let folder = tempfile::tempdir().unwrap();
-    let file = |name: &str, which: u8, good: &[u8]| {
+    let file = |name: &str, file_kind: u8, valid: &[u8]| {
         let path = folder.path().join(name);
-        let content = if kind % 4 == which { content } else { good };
+        let content = if kind % 4 == file_kind {
+            content
+        } else {
+            valid
+        };
         fs::write(&path, content).unwrap();
         path
     };
+
     let options = Options {
         certificate: Some(Pair {
-            certificate: file("certificate", 0, good.certificate.as_bytes()),
-            key: file("key", 1, good.key.as_bytes()),
+            certificate: file("certificate", CERTIFICATE, valid.certificate.as_bytes()),
+            key: file("key", KEY, valid.key.as_bytes()),
         }),
-        trusted_ca: Some(file("ca", 2, good.ca.as_bytes())),
-        revoked: Some(file("revoked", 3, &good.crl_der)),
+        trusted_ca: Some(file("ca", CA, valid.ca.as_bytes())),
+        revoked: Some(file("revoked", CRL, &valid.crl_der)),
         client_cert_auth: true,
         ..Options::default()
     };
@@ -81,16 +96,16 @@ pub(super) fn load(input: &[u8]) {
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {
-    let good = &*GOOD;
-    let of = |kind: u8, content: &[u8]| [&[kind], content].concat();
-    let chain = format!("{}{}", good.certificate, good.ca);
+    let valid = &*VALID_FILES;
+    let seed = |kind: u8, content: &[u8]| [&[kind], content].concat();
+    let chain = format!("{}{}", valid.certificate, valid.ca);
     vec![
-        of(0, good.certificate.as_bytes()),
-        of(0, chain.as_bytes()),
-        of(1, good.key.as_bytes()),
-        of(2, good.ca.as_bytes()),
-        of(2, chain.as_bytes()),
-        of(3, good.crl_pem.as_bytes()),
-        of(3, &good.crl_der),
+        seed(CERTIFICATE, valid.certificate.as_bytes()),
+        seed(CERTIFICATE, chain.as_bytes()),
+        seed(KEY, valid.key.as_bytes()),
+        seed(CA, valid.ca.as_bytes()),
+        seed(CA, chain.as_bytes()),
+        seed(CRL, valid.crl_pem.as_bytes()),
+        seed(CRL, &valid.crl_der),
     ]
 }
