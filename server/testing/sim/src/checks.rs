@@ -20,8 +20,8 @@ use crate::{
 
 /// A member's progress since its last start.
 #[derive(Clone, Copy, Debug, Default)]
-struct Mark {
-    life: u64,
+struct Progress {
+    incarnation: u64,
     term: u64,
     commit: u64,
     applied: u64,
@@ -37,22 +37,22 @@ pub(crate) struct Checks {
     pub entries: BTreeMap<u64, (u64, u32)>,
     /// The highest commit index of any member.
     commit: u64,
-    marks: BTreeMap<u64, Mark>,
+    progress: BTreeMap<u64, Progress>,
     /// The state at each comparison index, keyed also by the start revision of its hash: the stored hash of a
     /// compaction starts at the previous compaction.
     states: BTreeMap<(u64, i64), String>,
     /// The hashes of compactions, by the revisions that they cover.
     hashes: BTreeMap<(i64, i64), u32>,
     /// All events, by their revisions.
-    truth: BTreeMap<i64, Vec<Event>>,
+    events_by_revision: BTreeMap<i64, Vec<Event>>,
     /// The versions that the cluster has had.
     pub versions: BTreeSet<Version>,
     /// The earliest allowed expiry of each renewed lease.
-    kept: BTreeMap<i64, Time>,
+    renewed_until: BTreeMap<i64, Time>,
     /// The grant time of each live lease.
-    granted: BTreeMap<i64, Time>,
+    granted_at: BTreeMap<i64, Time>,
     /// When a leader found a lease expired by its clock, by the ID of the revocation request.
-    decided: BTreeMap<u64, Time>,
+    expiry_decided_at: BTreeMap<u64, Time>,
 }
 
 impl Checks {
@@ -63,67 +63,83 @@ impl Checks {
 
     /// The last revision.
     pub fn revision(&self) -> i64 {
-        self.truth.last_key_value().map_or(1, |(of, _)| *of)
+        self.events_by_revision
+            .last_key_value()
+            .map_or(1, |(revision, _)| *revision)
     }
 
     /// All events in order.
     pub fn log(&self) -> Vec<Event> {
-        self.truth.values().flatten().cloned().collect()
+        self.events_by_revision
+            .values()
+            .flatten()
+            .cloned()
+            .collect()
     }
 
     /// Runs after each step of a member. `durable` has the last durable index of each member that is down.
-    pub fn step(
+    pub fn check_step(
         &mut self,
         node: &Node,
         status: &Status,
-        others: &BTreeMap<u64, u64>,
-        ups: &[&Node],
+        stopped: &BTreeMap<u64, u64>,
+        running: &[&Node],
     ) {
         let id = node.id;
-        let now = Mark {
-            life: node.life,
+        let current = Progress {
+            incarnation: node.incarnation,
             term: status.term,
             commit: status.commit,
             applied: node.machine.published().applied.index,
             version: node.machine.published().cluster_version,
         };
-        self.versions.extend(now.version);
-        let before = self.marks.insert(id, now).unwrap_or_default();
-        if before.life == now.life {
+        self.versions.extend(current.version);
+
+        let previous = self.progress.insert(id, current).unwrap_or_default();
+        if previous.incarnation == current.incarnation {
             assert!(
-                now.term >= before.term && now.commit >= before.commit,
-                "member {id} went back from {before:?} to {now:?}"
+                current.term >= previous.term && current.commit >= previous.commit,
+                "member {id} went back from {previous:?} to {current:?}"
             );
             assert!(
-                now.applied >= before.applied && now.version >= before.version,
-                "member {id} went back from {before:?} to {now:?}"
+                current.applied >= previous.applied && current.version >= previous.version,
+                "member {id} went back from {previous:?} to {current:?}"
             );
         }
+
         assert!(
-            status.applied <= now.applied.max(status.commit) && status.commit <= status.last_index,
+            status.applied <= current.applied.max(status.commit)
+                && status.commit <= status.last_index,
             "member {id}: {status:?}"
         );
+
         if status.role == Role::Leader {
-            self.leader(node, status, &before, &now);
+            self.check_leader(node, status, &previous, &current);
             if status.commit > self.commit {
-                on_quorum(node, status, others, ups);
+                check_durable_on_quorum(node, status, stopped, running);
             }
         }
         self.commit = self.commit.max(status.commit);
     }
 
     /// A term has one leader, and that leader has all committed entries.
-    fn leader(&mut self, node: &Node, status: &Status, before: &Mark, now: &Mark) {
+    fn check_leader(
+        &mut self,
+        node: &Node,
+        status: &Status,
+        previous: &Progress,
+        current: &Progress,
+    ) {
         let id = node.id;
-        let leader = *self.leaders.entry(now.term).or_insert(id);
-        assert_eq!(leader, id, "two leaders in term {}", now.term);
-        if before.term == now.term && before.life == now.life {
+        let leader = *self.leaders.entry(current.term).or_insert(id);
+        assert_eq!(leader, id, "two leaders in term {}", current.term);
+        if previous.term == current.term && previous.incarnation == current.incarnation {
             return;
         }
         assert!(
             status.last_index >= self.commit || status.term < self.newest_term(),
             "member {id} leads term {} up to {}, and {} is committed",
-            now.term,
+            current.term,
             status.last_index,
             self.commit
         );
@@ -135,18 +151,19 @@ impl Checks {
 
     /// Records a renewal: the lease must not expire before `until`.
     pub fn record_renewal(&mut self, lease: i64, until: Time) {
-        self.kept.insert(lease, until);
+        self.renewed_until.insert(lease, until);
     }
 
     /// Records the requests with which a leader revokes expired leases.
     pub fn record_revocations(&mut self, requests: Vec<u64>, now: Time) {
         let requests = requests.into_iter();
-        self.decided.extend(requests.map(|request| (request, now)));
+        self.expiry_decided_at
+            .extend(requests.map(|request| (request, now)));
     }
 
     /// Runs after each batch of entries.
-    pub fn applied_batch(&mut self, node: &Node, applied: &Applied, now: Time) {
-        self.entries_and_events(node.id, &applied.entries, &applied.events, now);
+    pub fn check_batch(&mut self, node: &Node, applied: &Applied, now: Time) {
+        self.check_entries_and_events(node.id, &applied.entries, &applied.events, now);
         if let Some(hash) = &applied.hash {
             let covered = (hash.compact_revision, hash.revision);
             let before = *self.hashes.entry(covered).or_insert(hash.hash);
@@ -154,12 +171,12 @@ impl Checks {
         }
         let index = node.machine.published().applied.index;
         if index > 0 && index.is_multiple_of(COMPARE_EVERY) {
-            self.compare(node, index);
+            self.check_state(node, index);
         }
     }
 
     /// Checks the entries and events that a member has applied.
-    pub fn entries_and_events(
+    pub fn check_entries_and_events(
         &mut self,
         id: u64,
         entries: &[Entry],
@@ -168,43 +185,49 @@ impl Checks {
     ) {
         for entry in entries {
             if self.last_applied() < entry.index() {
-                self.lease_end(entry, now);
+                self.check_lease_expiry(entry, now);
             }
-            self.entry(id, entry);
+            self.check_entry(id, entry);
         }
-        for events in events {
-            self.events(id, events);
+        for revision_events in events {
+            self.check_events(id, revision_events);
         }
     }
 
     /// At an index all members apply the same entry.
-    fn entry(&mut self, id: u64, entry: &Entry) {
-        let own = (entry.term(), crc32c::crc32c(&entry.encode_to_vec()));
-        let before = *self.entries.entry(entry.index()).or_insert(own);
+    fn check_entry(&mut self, id: u64, entry: &Entry) {
+        let actual = (entry.term(), crc32c::crc32c(&entry.encode_to_vec()));
+        let expected = *self.entries.entry(entry.index()).or_insert(actual);
         let index = entry.index();
-        assert_eq!(before, own, "member {id} applied another entry {index}");
+        assert_eq!(
+            expected, actual,
+            "member {id} applied another entry {index}"
+        );
     }
 
     /// A lease must not expire before the deadline of its last renewal. As in etcd, there is one exception: a
     /// revocation names only the ID, so it also removes a lease that was granted meanwhile with the expired lease's ID.
-    fn lease_end(&mut self, entry: &Entry, now: Time) {
+    fn check_lease_expiry(&mut self, entry: &Entry, now: Time) {
         let data = entry.data.clone().unwrap_or_default();
         if entry.r#type() != EntryType::EntryNormal || data.is_empty() {
             return;
         }
         let request = InternalRaftRequest::decode(data).unwrap();
         let id = request.header.unwrap().id;
-        let by_clock = id & EXPIRY_FLAG != 0;
+        let is_expiry = id & EXPIRY_FLAG != 0;
         if let Some(grant) = &request.lease_grant {
-            self.granted.entry(grant.id).or_insert(now);
+            self.granted_at.entry(grant.id).or_insert(now);
         }
         if let Some(revoke) = request.lease_revoke {
-            let kept = self.kept.remove(&revoke.id).unwrap_or_default();
-            let granted = self.granted.remove(&revoke.id).unwrap_or_default();
-            let is_meant = self.decided.remove(&id).is_none_or(|at| granted < at);
+            let renewed_until = self.renewed_until.remove(&revoke.id).unwrap_or_default();
+            let granted_at = self.granted_at.remove(&revoke.id).unwrap_or_default();
+            let targets_this_grant = self
+                .expiry_decided_at
+                .remove(&id)
+                .is_none_or(|decided_at| granted_at < decided_at);
             assert!(
-                !by_clock || kept <= now || !is_meant,
-                "lease {} was renewed until {kept}, and ended at {now} by entry {}",
+                !is_expiry || renewed_until <= now || !targets_this_grant,
+                "lease {} was renewed until {renewed_until}, and ended at {now} by entry {}",
                 revoke.id,
                 entry.index()
             );
@@ -212,21 +235,27 @@ impl Checks {
     }
 
     /// At a revision all members see the same events.
-    fn events(&mut self, id: u64, events: &RevisionEvents) {
-        let own: Vec<Event> = events.events.iter().map(convert::of_event).collect();
+    fn check_events(&mut self, id: u64, events: &RevisionEvents) {
+        let actual: Vec<Event> = events.events.iter().map(convert::from_event).collect();
         let revision = events.revision;
-        let before = self.truth.entry(revision).or_insert_with(|| own.clone());
-        assert_eq!(*before, own, "member {id} at revision {revision}");
+        let expected = self
+            .events_by_revision
+            .entry(revision)
+            .or_insert_with(|| actual.clone());
+        assert_eq!(*expected, actual, "member {id} at revision {revision}");
     }
 
     /// At an entry all members have the same state.
-    pub fn compare(&mut self, node: &Node, index: u64) {
+    pub fn check_state(&mut self, node: &Node, index: u64) {
         let published = node.machine.published();
         let view = &published.view;
         let hash = view.hash_kv(view.revision()).unwrap();
-        let leases = node.with_leases(|leases| leases.expiries());
-        let leases: BTreeSet<i64> = leases.into_iter().map(|(_, id)| id).collect();
-        let own = format!(
+        let leases: BTreeSet<i64> = node
+            .with_leases(|leases| leases.expiries())
+            .into_iter()
+            .map(|(_, id)| id)
+            .collect();
+        let actual = format!(
             "hash {}, revision {}, compacted {}, keys {}, leases {leases:?}, members {:?}, {:?}",
             hash.hash,
             view.revision(),
@@ -235,33 +264,43 @@ impl Checks {
             published.members,
             published.cluster_version
         );
-        let at = (index, hash.compact_revision);
-        let before = self.states.entry(at).or_insert_with(|| own.clone());
-        assert_eq!(*before, own, "member {} at entry {index}", node.id);
+        let key = (index, hash.compact_revision);
+        let expected = self.states.entry(key).or_insert_with(|| actual.clone());
+        assert_eq!(*expected, actual, "member {} at entry {index}", node.id);
     }
 }
 
 /// Committed entries are durable on a quorum.
-fn on_quorum(node: &Node, status: &Status, others: &BTreeMap<u64, u64>, ups: &[&Node]) {
-    let voters = status.peers.iter().filter(|peer| !peer.is_learner);
-    let voters: Vec<u64> = voters.map(|peer| peer.id).collect();
-    let holds = |id: &&u64| match ups.iter().find(|other| other.id == **id) {
+fn check_durable_on_quorum(
+    node: &Node,
+    status: &Status,
+    stopped: &BTreeMap<u64, u64>,
+    running: &[&Node],
+) {
+    let voters: Vec<u64> = status
+        .peers
+        .iter()
+        .filter(|peer| !peer.is_learner)
+        .map(|peer| peer.id)
+        .collect();
+    let has_entry = |id: &&u64| match running.iter().find(|other| other.id == **id) {
         Some(other) => has_durable_entry(other, node, status.commit),
-        None => others.get(*id).is_some_and(|last| *last >= status.commit),
+        None => stopped.get(*id).is_some_and(|last| *last >= status.commit),
     };
-    let have = voters.iter().filter(holds).count();
-    let describe = |id: &u64| match ups.iter().find(|other| other.id == *id) {
+    let durable_count = voters.iter().filter(has_entry).count();
+
+    let describe = |id: &u64| match running.iter().find(|other| other.id == *id) {
         Some(up) => format!(
             "{id}: synced {} of {}, term {:?} there",
             up.synced,
             up.wal.last_index(),
             up.wal.reader().term(status.commit)
         ),
-        None => format!("{id}: down with {:?}", others.get(id)),
+        None => format!("{id}: down with {:?}", stopped.get(id)),
     };
     assert!(
-        have > voters.len() / 2,
-        "member {} commits {} with {have} of {:?}",
+        durable_count > voters.len() / 2,
+        "member {} commits {} with {durable_count} of {:?}",
         node.id,
         status.commit,
         voters.iter().map(describe).collect::<Vec<_>>()
@@ -271,7 +310,8 @@ fn on_quorum(node: &Node, status: &Status, others: &BTreeMap<u64, u64>, ups: &[&
 /// Whether a member has the leader's entry at an index, durably.
 fn has_durable_entry(node: &Node, leader: &Node, index: u64) -> bool {
     // Read the log itself: raft's view of durability may lag.
-    let (own, leaders) = (node.wal.reader(), leader.wal.reader());
+    let own = node.wal.reader();
+    let leaders = leader.wal.reader();
     let differs = match (own.term(index), leaders.term(index)) {
         (Some(own), Some(leaders)) => own != leaders,
         _ => false,

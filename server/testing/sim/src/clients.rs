@@ -17,7 +17,7 @@ const KEYS: u64 = 12;
 /// Leases that they use.
 pub(crate) const LEASES: i64 = 5;
 /// How far back they read and compact, in revisions.
-const BACK: i64 = 60;
+const MAX_LOOKBACK: i64 = 60;
 
 /// All clients, and what they have learned from responses.
 #[derive(Default)]
@@ -26,64 +26,65 @@ pub(crate) struct Clients {
     /// The newest revision in any response.
     pub newest: i64,
     /// The mod revision of each key when it was last read.
-    known: BTreeMap<Bytes, i64>,
+    read_revisions: BTreeMap<Bytes, i64>,
     /// The minimum lifetime of leases: see [`Request::LeaseGrant`].
-    pub lease_time: Time,
+    pub min_lease_lifetime: Time,
 }
 
 impl Clients {
-    pub fn new(lease_time: Time) -> Self {
+    pub fn new(min_lease_lifetime: Time) -> Self {
         Self {
-            lease_time,
+            min_lease_lifetime,
             ..Self::default()
         }
     }
 
     /// Chooses a client's next request.
-    pub fn request(&self, rng: &mut StdRng) -> Request {
-        let n = self.operations.len();
+    pub fn random_request(&self, rng: &mut StdRng) -> Request {
+        let sequence = self.operations.len();
+        // The widths of the ranges are percentages.
         match rng.random_range(0..100) {
-            0..33 => put(rng, n),
+            0..33 => put(rng, sequence),
             33..40 => Request::Delete {
                 keys: KeyRange::one(key(rng)),
                 prev_kv: rng.random_bool(0.5),
             },
             40..42 => Request::Delete {
-                keys: some_keys(rng),
+                keys: random_key_range(rng),
                 prev_kv: rng.random_bool(0.5),
             },
-            42..52 => self.swap(rng, n),
-            52..56 => multi_key_txn(self.random_past_revision(rng, BACK), rng, n),
+            42..52 => self.compare_and_swap(rng, sequence),
+            52..56 => multi_key_txn(self.random_past_revision(rng, MAX_LOOKBACK), rng, sequence),
             56..59 => Request::LeaseGrant {
                 id: rng.random_range(1..=LEASES),
-                ttl: self.lease_time,
+                ttl: self.min_lease_lifetime,
             },
             59 => Request::LeaseRevoke {
                 id: rng.random_range(1..=LEASES),
             },
             60..62 => Request::Compact {
-                revision: self.random_past_revision(rng, 2 * BACK),
+                revision: self.random_past_revision(rng, 2 * MAX_LOOKBACK),
             },
-            62..66 => reading_txn(self.random_past_revision(rng, BACK), rng),
+            62..66 => reading_txn(self.random_past_revision(rng, MAX_LOOKBACK), rng),
             _ => self.range(rng),
         }
     }
 
-    fn random_past_revision(&self, rng: &mut StdRng, back: i64) -> i64 {
-        (self.newest - rng.random_range(0..back)).max(1)
+    fn random_past_revision(&self, rng: &mut StdRng, lookback: i64) -> i64 {
+        (self.newest - rng.random_range(0..lookback)).max(1)
     }
 
     fn range(&self, rng: &mut StdRng) -> Request {
         let keys = match rng.random_range(0..4) {
             0 => KeyRange::all(),
-            1 => some_keys(rng),
+            1 => random_key_range(rng),
             _ => KeyRange::one(key(rng)),
         };
         Request::Range {
             keys,
             limit: if rng.random_bool(0.2) { 3 } else { 0 },
             revision: match rng.random_range(0..5) {
-                0 => self.random_past_revision(rng, BACK),
+                0 => self.random_past_revision(rng, MAX_LOOKBACK),
                 _ => 0,
             },
             serializable: rng.random_bool(0.25),
@@ -92,18 +93,18 @@ impl Clients {
     }
 
     /// A compare-and-swap against the last read of a key.
-    fn swap(&self, rng: &mut StdRng, n: usize) -> Request {
+    fn compare_and_swap(&self, rng: &mut StdRng, sequence: usize) -> Request {
         let key = key(rng);
-        let known = self.known.get(&key).copied().unwrap_or_default();
+        let read_revisions = self.read_revisions.get(&key).copied().unwrap_or_default();
         Request::Txn(Txn {
             compares: vec![Compare {
                 keys: KeyRange::one(key.clone()),
                 comparison: Comparison::Equal,
-                target: Target::ModRevision(known),
+                target: Target::ModRevision(read_revisions),
             }],
             then: vec![TxnOp::Put {
                 key: key.clone(),
-                value: value(n),
+                value: value(sequence),
                 lease: 0,
                 prev_kv: rng.random_bool(0.5),
             }],
@@ -121,7 +122,7 @@ impl Clients {
         self.newest = self.newest.max(response.revision);
         if let ResponseKind::Range { kvs, .. } = &response.kind {
             for kv in kvs {
-                self.known.insert(kv.key.clone(), kv.mod_revision);
+                self.read_revisions.insert(kv.key.clone(), kv.mod_revision);
             }
         }
     }
@@ -131,11 +132,11 @@ fn key(rng: &mut StdRng) -> Bytes {
     format!("k{:02}", rng.random_range(0..KEYS)).into()
 }
 
-fn value(n: usize) -> Bytes {
-    format!("v{n}").into()
+fn value(sequence: usize) -> Bytes {
+    format!("v{sequence}").into()
 }
 
-fn some_keys(rng: &mut StdRng) -> KeyRange {
+fn random_key_range(rng: &mut StdRng) -> KeyRange {
     let from = rng.random_range(0..KEYS);
     let to = rng.random_range(from + 1..=KEYS);
     KeyRange {
@@ -144,14 +145,14 @@ fn some_keys(rng: &mut StdRng) -> KeyRange {
     }
 }
 
-fn put(rng: &mut StdRng, n: usize) -> Request {
+fn put(rng: &mut StdRng, sequence: usize) -> Request {
     let lease = match rng.random_range(0..5) {
         0 => rng.random_range(1..=LEASES),
         _ => 0,
     };
     Request::Put {
         key: key(rng),
-        value: value(n),
+        value: value(sequence),
         lease,
         prev_kv: rng.random_bool(0.3),
     }
@@ -159,13 +160,13 @@ fn put(rng: &mut StdRng, n: usize) -> Request {
 
 /// A transaction that changes several keys and reads them. Sometimes it also reads an old revision. If that is
 /// compacted, nothing may change.
-fn multi_key_txn(past: i64, rng: &mut StdRng, n: usize) -> Request {
+fn multi_key_txn(past: i64, rng: &mut StdRng, sequence: usize) -> Request {
     let past = if rng.random_bool(0.3) { past } else { 0 };
     let first = rng.random_range(0..KEYS - 3);
-    let name = |at: u64| Bytes::from(format!("k{:02}", first + at));
-    let put = |at| TxnOp::Put {
-        key: name(at),
-        value: value(n),
+    let name = |offset: u64| Bytes::from(format!("k{:02}", first + offset));
+    let put = |offset| TxnOp::Put {
+        key: name(offset),
+        value: value(sequence),
         lease: 0,
         prev_kv: false,
     };
@@ -224,21 +225,20 @@ pub(crate) fn is_read_only(request: &Request) -> bool {
 pub(crate) fn read(node: &Node, request: &Request) -> Outcome {
     let published = node.machine.published();
     let view = &published.view;
-    let answer = match request {
+    let result = match request {
         Request::Range {
             keys,
             limit,
             revision,
             count_only,
             ..
-        } => {
-            let range = view.range(&wire::to_range(keys, *limit, *revision, *count_only));
-            range.map(wire::of_range)
-        }
-        Request::Txn(txn) => view.txn(&wire::to_txn(txn), usize::MAX).map(wire::of_txn),
+        } => view
+            .range(&wire::to_range(keys, *limit, *revision, *count_only))
+            .map(wire::from_range),
+        Request::Txn(txn) => view.txn(&wire::to_txn(txn), usize::MAX).map(wire::from_txn),
         other => unreachable!("{other:?} is no read"),
     };
-    match answer {
+    match result {
         Ok(kind) => Outcome::Done(Response {
             revision: view.revision(),
             kind,

@@ -2,7 +2,7 @@
 
 use checker::{
     Event, EventKind, Request, ResponseKind,
-    wire::{of_delete, of_kv, of_put, of_txn, to_delete, to_put, to_txn},
+    wire::{from_delete, from_kv, from_put, from_txn, to_delete, to_put, to_txn},
 };
 use prost::Message as _;
 use proto::{
@@ -48,11 +48,11 @@ pub(crate) fn to_entry(request: &Request) -> InternalRaftRequest {
 }
 
 /// Converts a reply of the state machine.
-pub(crate) fn of_reply(reply: Reply) -> checker::Response {
+pub(crate) fn from_reply(reply: Reply) -> checker::Response {
     let (header, kind) = match reply {
-        Reply::Put(response) => (response.header, of_put(response)),
-        Reply::DeleteRange(response) => (response.header, of_delete(response)),
-        Reply::Txn(response) => (response.header, of_txn(response)),
+        Reply::Put(response) => (response.header, from_put(response)),
+        Reply::DeleteRange(response) => (response.header, from_delete(response)),
+        Reply::Txn(response) => (response.header, from_txn(response)),
         Reply::Compaction(response) => (response.header, ResponseKind::Nothing),
         Reply::LeaseGrant(response) => (response.header, ResponseKind::Nothing),
         Reply::LeaseRevoke(response, _) => (response.header, ResponseKind::Nothing),
@@ -69,13 +69,13 @@ pub(crate) fn revision(header: Option<&ResponseHeader>) -> i64 {
 }
 
 /// Converts an event of the store, without its previous value.
-pub(crate) fn of_event(event: &mvcc::Event) -> Event {
+pub(crate) fn from_event(event: &mvcc::Event) -> Event {
     Event {
         kind: match event.kind {
             mvcc::EventKind::Put { .. } => EventKind::Put,
             mvcc::EventKind::Delete => EventKind::Delete,
         },
-        kv: of_kv(mvccpb::KeyValue::decode(event.kv.clone()).unwrap()),
+        kv: from_kv(mvccpb::KeyValue::decode(event.kv.clone()).unwrap()),
         prev: None,
     }
 }

@@ -42,13 +42,16 @@ impl Disk {
             vote: Some(0),
             commit: Some(changes.len() as u64),
         };
-        let entries = changes.iter().zip(1..).map(|(change, index)| Entry {
-            r#type: Some(EntryType::EntryConfChange as i32),
-            term: Some(1),
-            index: Some(index),
-            data: Some(change.encode_to_vec().into()),
-        });
-        let entries: Vec<Entry> = entries.collect();
+        let entries: Vec<Entry> = changes
+            .iter()
+            .zip(1..)
+            .map(|(change, index)| Entry {
+                r#type: Some(EntryType::EntryConfChange as i32),
+                term: Some(1),
+                index: Some(index),
+                data: Some(change.encode_to_vec().into()),
+            })
+            .collect();
         wal.append(&entries, Some(&hard_state), true).unwrap();
         disk
     }
@@ -74,22 +77,22 @@ impl Disk {
     }
 
     /// The disk after a crash.
-    pub fn crash(&self, how: Crash, chance: u64) -> Self {
-        let files = match how {
-            Crash::PowerCut => Arc::new(self.files.crash(chance)),
+    pub fn crash(&self, kind: Crash, entropy: u64) -> Self {
+        let files = match kind {
+            Crash::PowerCut => Arc::new(self.files.crash(entropy)),
             Crash::Kill => Arc::clone(&self.files),
         };
         files.fail_after(u64::MAX);
         files.fill_after(u64::MAX);
         Self {
             files,
-            engine: Arc::new(self.engine.crash(chance as usize % 7)),
+            engine: Arc::new(self.engine.crash(entropy as usize % 7)),
             received: self.received.clone(),
         }
     }
 
     /// Silently flips one bit near the end of the log.
-    pub fn flip_bit(&self, chance: u64) {
+    pub fn flip_bit(&self, entropy: u64) {
         let names = self.files.list(Path::new(LOG)).unwrap();
         let segments = names.iter().filter(|name| name.ends_with(".wal"));
         let Some(newest) = segments.max() else { return };
@@ -100,14 +103,14 @@ impl Disk {
             return;
         };
         let reach = (last as u64 + 1).min(TAIL_BYTES);
-        let at = last - usize::try_from(chance % reach).unwrap();
-        let turned = content[at] ^ (1 << (chance >> 32 & 7));
-        if turned == 0 {
+        let offset = last - usize::try_from(entropy % reach).unwrap();
+        let flipped = content[offset] ^ (1 << (entropy >> 32 & 7));
+        if flipped == 0 {
             // A length of zero ends the log, as in etcd. In the last bytes of a sector, this cannot be distinguished
             // from a torn write.
             return;
         }
-        file.write_at(&[turned], at as u64).unwrap();
+        file.write_at(&[flipped], offset as u64).unwrap();
         file.sync_data().unwrap();
     }
 
@@ -159,18 +162,21 @@ impl BucketSource for Buckets {
     type Error = Infallible;
 
     fn buckets(&self) -> Result<Vec<Vec<u8>>, Infallible> {
-        let names = self.0.iter().map(|(name, _)| name.as_bytes().to_vec());
-        Ok(names.collect())
+        Ok(self
+            .0
+            .iter()
+            .map(|(name, _)| name.as_bytes().to_vec())
+            .collect())
     }
 
     fn rows(
         &self,
         bucket: &[u8],
     ) -> Result<impl Iterator<Item = BucketRow<Infallible>>, Infallible> {
-        let of = self
+        Ok(self
             .0
             .iter()
-            .filter(move |(name, _)| name.as_bytes() == bucket);
-        Ok(of.flat_map(|(_, rows)| rows.iter().cloned().map(Ok)))
+            .filter(move |(name, _)| name.as_bytes() == bucket)
+            .flat_map(|(_, rows)| rows.iter().cloned().map(Ok)))
     }
 }

@@ -7,6 +7,7 @@ use state::{Member, members};
 
 use crate::{
     disk::{Crash, Disk},
+    network::Direction,
     world::{Event, MILLI, SECOND, Time, World, member},
 };
 
@@ -23,61 +24,67 @@ pub(crate) enum Repair {
     Network,
     Disk(u64),
     Apply(u64),
-    Fuse(u64),
+    CrashCountdown(u64),
 }
 
 /// The state of external actions on members: membership changes and disk damage.
-pub(crate) struct Keeper {
+pub(crate) struct Admin {
     /// The ID of the next member.
-    next: u64,
+    next_member_id: u64,
     /// Members that were started after they were added.
     pub started: BTreeSet<u64>,
     /// Disks as they were before a bit was flipped.
-    pub copies: BTreeMap<u64, Disk>,
+    pub intact_disks: BTreeMap<u64, Disk>,
     /// Whether crashes may flip bits on disks.
-    decay: bool,
+    flips_bits: bool,
     /// The minimum number of voters.
     min_voters: usize,
 }
 
-impl Keeper {
-    pub fn new(next: u64, rng: &mut StdRng) -> Self {
+impl Admin {
+    pub fn new(next_member_id: u64, rng: &mut StdRng) -> Self {
         Self {
-            next,
+            next_member_id,
             min_voters: MIN_VOTERS[rng.random_range(0..MIN_VOTERS.len())],
             started: BTreeSet::new(),
-            copies: BTreeMap::new(),
-            decay: true,
+            intact_disks: BTreeMap::new(),
+            flips_bits: true,
         }
     }
 
     /// Whether to flip a bit on the disk of a member that just crashed.
     pub fn should_flip_bit(&self, rng: &mut StdRng) -> bool {
-        self.decay && rng.random_bool(0.05)
+        self.flips_bits && rng.random_bool(0.05)
     }
 }
 
 impl World {
     /// Injects one fault.
     pub(crate) fn inject_fault(&mut self) {
-        let next = self.rng.random_range(SECOND / 2..4 * SECOND);
-        self.schedule_after(next, Event::Fault);
+        let delay = self.rng.random_range(SECOND / 2..4 * SECOND);
+        self.schedule_after(delay, Event::Fault);
+
         // Removed members get no faults: they must stay up, see `World::stop_removed`.
-        let stay = self.slots.iter().filter(|(_, slot)| !slot.removed);
-        let ids: Vec<u64> = stay.map(|(id, _)| *id).collect();
+        let ids: Vec<u64> = self
+            .hosts
+            .iter()
+            .filter(|(_, host)| !host.removed)
+            .map(|(id, _)| *id)
+            .collect();
         let id = ids[self.rng.random_range(0..ids.len())];
-        let lasts = self.rng.random_range(100 * MILLI..6 * SECOND);
-        let kind = self.rng.random_range(0..100);
-        let name = match kind {
+        let duration = self.rng.random_range(100 * MILLI..6 * SECOND);
+
+        // The widths of the ranges are percentages.
+        let name = match self.rng.random_range(0..100) {
             0..14 => self.fault_crash(id),
-            14..22 => self.fault_fuse(id),
+            14..22 => self.fault_crash_countdown(id),
             22..27 => self.fault_disk_fails(id),
             27..31 => self.fault_disk_full(id),
             31..33 => self.fault_power_cut(&ids),
-            33..50 => self.fault_network(id, &ids, lasts),
-            50..60 => self.fault_disk_slow(id, lasts),
-            60..66 => self.fault_pause(id, lasts),
-            66..70 => self.fault_apply_slow(id, lasts),
+            33..50 => self.fault_network(id, &ids, duration),
+            50..60 => self.fault_disk_slow(id, duration),
+            60..66 => self.fault_pause(id, duration),
+            66..70 => self.fault_apply_slow(id, duration),
             70..74 => self.fault_clock(id),
             74..82 => self.fault_transfer(&ids),
             _ => self.change_members(),
@@ -88,26 +95,26 @@ impl World {
     }
 
     fn is_up(&self, id: u64) -> bool {
-        self.slots.get(&id).is_some_and(|slot| slot.node.is_some())
+        self.hosts.get(&id).is_some_and(|host| host.node.is_some())
     }
 
     fn fault_crash(&mut self, id: u64) -> Option<&'static str> {
         if !self.is_up(id) {
             return None;
         }
-        let how = self.some_crash();
-        self.crash(id, how);
-        Some(match how {
+        let kind = self.random_crash_kind();
+        self.crash(id, kind);
+        Some(match kind {
             Crash::Kill => "kill",
             Crash::PowerCut => "power cut",
         })
     }
 
     /// A member crashes at one of its next steps.
-    fn fault_fuse(&mut self, id: u64) -> Option<&'static str> {
+    fn fault_crash_countdown(&mut self, id: u64) -> Option<&'static str> {
         let steps = self.rng.random_range(0..60);
-        self.node(id)?.fuse = Some(steps);
-        self.schedule_after(10 * SECOND, Event::Repair(Repair::Fuse(id)));
+        self.node(id)?.crash_countdown = Some(steps);
+        self.schedule_after(10 * SECOND, Event::Repair(Repair::CrashCountdown(id)));
         Some("crash within a step")
     }
 
@@ -141,70 +148,71 @@ impl World {
         Some("power cut of all")
     }
 
-    fn fault_network(&mut self, id: u64, ids: &[u64], lasts: Time) -> Option<&'static str> {
+    fn fault_network(&mut self, id: u64, ids: &[u64], duration: Time) -> Option<&'static str> {
         let others: Vec<u64> = ids.iter().copied().filter(|other| *other != id).collect();
         let other = *others.get(self.rng.random_range(0..others.len().max(1)))?;
-        self.schedule_after(lasts, Event::Repair(Repair::Network));
+        self.schedule_after(duration, Event::Repair(Repair::Network));
+
         Some(match self.rng.random_range(0..7) {
             0 => {
                 self.network.cut.insert((id, other));
                 "one-way cut"
             }
             1 => {
-                self.network.isolate(id, &others, true, true);
+                self.network.isolate(id, &others, Direction::Both);
                 "isolation"
             }
             2 => {
-                let from = self.rng.random_bool(0.5);
-                self.network.isolate(id, &others, from, !from);
+                let direction = Direction::one_way(self.rng.random_bool(0.5));
+                self.network.isolate(id, &others, direction);
                 "one-way isolation"
             }
             3 => {
-                self.network.lost = self.rng.random_range(10..300);
+                self.network.lost_permille = self.rng.random_range(10..300);
                 "loss"
             }
             4 => {
-                self.network.doubled = self.rng.random_range(10..300);
+                self.network.duplicated_permille = self.rng.random_range(10..300);
                 "doubles"
             }
             5 => {
-                self.network.slow = self.rng.random_range(5 * MILLI..800 * MILLI);
+                self.network.max_extra_latency = self.rng.random_range(5 * MILLI..800 * MILLI);
                 "delays"
             }
             _ => {
-                let end = self.now + lasts;
+                let end = self.now + duration;
                 for link in [(id, other), (other, id)] {
-                    self.network.clogged.insert(link, end);
+                    self.network.stalled_until.insert(link, end);
                 }
                 "clog"
             }
         })
     }
 
-    fn fault_disk_slow(&mut self, id: u64, lasts: Time) -> Option<&'static str> {
+    fn fault_disk_slow(&mut self, id: u64, duration: Time) -> Option<&'static str> {
         let now = self.now;
         let hangs = self.rng.random_bool(0.3);
-        let slow = self.rng.random_range(20 * MILLI..600 * MILLI);
-        let slot = self.slots.get_mut(&id)?;
+        let latency = self.rng.random_range(20 * MILLI..600 * MILLI);
+        let host = self.hosts.get_mut(&id)?;
         if hangs {
-            slot.hung_disk = now + lasts;
+            host.disk_hung_until = now + duration;
             return Some("hung disk");
         }
-        slot.slow_disk = slow;
-        self.schedule_after(lasts, Event::Repair(Repair::Disk(id)));
+        host.max_disk_latency = latency;
+        self.schedule_after(duration, Event::Repair(Repair::Disk(id)));
         Some("slow disk")
     }
 
-    fn fault_pause(&mut self, id: u64, lasts: Time) -> Option<&'static str> {
+    fn fault_pause(&mut self, id: u64, duration: Time) -> Option<&'static str> {
         let now = self.now;
-        self.slots.get_mut(&id)?.paused = now + lasts;
+        self.hosts.get_mut(&id)?.paused_until = now + duration;
         Some("pause")
     }
 
-    fn fault_apply_slow(&mut self, id: u64, lasts: Time) -> Option<&'static str> {
-        let slow = self.rng.random_range(20 * MILLI..2 * SECOND);
-        self.slots.get_mut(&id)?.slow_apply = slow;
-        self.schedule_after(lasts, Event::Repair(Repair::Apply(id)));
+    fn fault_apply_slow(&mut self, id: u64, duration: Time) -> Option<&'static str> {
+        let latency = self.rng.random_range(20 * MILLI..2 * SECOND);
+        self.hosts.get_mut(&id)?.max_apply_delay = latency;
+        self.schedule_after(duration, Event::Repair(Repair::Apply(id)));
         Some("slow apply")
     }
 
@@ -214,22 +222,20 @@ impl World {
         if !self.settings.faults || self.rng.random_bool(0.7) {
             return;
         }
-        let (apart, slow) = (
-            self.rng.random_range(SECOND..4 * SECOND),
-            self.rng.random_range(2 * SECOND..10 * SECOND),
-        );
+        let partition_duration = self.rng.random_range(SECOND..4 * SECOND);
+        let latency = self.rng.random_range(2 * SECOND..10 * SECOND);
         let others: Vec<u64> = self
-            .slots
+            .hosts
             .keys()
             .copied()
             .filter(|other| *other != id)
             .collect();
-        self.network.isolate(id, &others, false, true);
-        if let Some(slot) = self.slots.get_mut(&id) {
-            slot.slow_apply = slow;
+        self.network.isolate(id, &others, Direction::Incoming);
+        if let Some(host) = self.hosts.get_mut(&id) {
+            host.max_apply_delay = latency;
         }
-        self.schedule_after(apart, Event::Repair(Repair::Network));
-        self.schedule_after(slow, Event::Repair(Repair::Apply(id)));
+        self.schedule_after(partition_duration, Event::Repair(Repair::Network));
+        self.schedule_after(latency, Event::Repair(Repair::Apply(id)));
         *self.report.faults.entry("slow install").or_default() += 1;
     }
 
@@ -239,33 +245,37 @@ impl World {
         if !self.settings.faults || self.rng.random_bool(0.7) {
             return;
         }
-        let lasts = self.rng.random_range(50 * MILLI..2 * SECOND);
-        let ids: Vec<u64> = self.slots.keys().copied().collect();
+
+        let duration = self.rng.random_range(50 * MILLI..2 * SECOND);
+        let ids: Vec<u64> = self.hosts.keys().copied().collect();
         let name = match self.rng.random_range(0..5) {
-            0 => self.fault_pause(id, lasts).map(|_| "pause of a new leader"),
+            0 => self
+                .fault_pause(id, duration)
+                .map(|_| "pause of a new leader"),
             1 => self.node(id).map(|node| {
                 // The leader crashes while it replicates the entry to a quorum.
-                node.fuse = Some(lasts as u32 % 8);
+                node.crash_countdown = Some(duration as u32 % 8);
                 "crash of a new leader"
             }),
             2 => {
                 for id in &ids {
-                    if let Some(slot) = self.slots.get_mut(id) {
-                        slot.slow_disk = lasts;
+                    if let Some(host) = self.hosts.get_mut(id) {
+                        host.max_disk_latency = duration;
                     }
-                    self.schedule_after(lasts, Event::Repair(Repair::Disk(*id)));
+                    self.schedule_after(duration, Event::Repair(Repair::Disk(*id)));
                 }
                 Some("slow disks under a new leader")
             }
             3 => self.fault_voters(id, &ids),
             _ => {
                 let others: Vec<u64> = ids.into_iter().filter(|other| *other != id).collect();
-                let from = self.rng.random();
-                self.network.isolate(id, &others, from, !from);
-                self.schedule_after(lasts, Event::Repair(Repair::Network));
+                let direction = Direction::one_way(self.rng.random());
+                self.network.isolate(id, &others, direction);
+                self.schedule_after(duration, Event::Repair(Repair::Network));
                 Some("isolation of a new leader")
             }
         };
+
         if let Some(name) = name {
             *self.report.faults.entry(name).or_default() += 1;
         }
@@ -274,15 +284,18 @@ impl World {
     /// All possible voters of a new leader lose power, and restart partitioned from it. A member that forgot its vote
     /// would vote for another candidate in the same term.
     fn fault_voters(&mut self, leader: u64, ids: &[u64]) -> Option<&'static str> {
-        let stays = |id: &u64| self.slots.get(id).is_some_and(|slot| !slot.removed);
-        let others = ids.iter().copied().filter(|id| *id != leader && stays(id));
-        let others: Vec<u64> = others.collect();
+        let is_remaining = |id: &u64| self.hosts.get(id).is_some_and(|host| !host.removed);
+        let others: Vec<u64> = ids
+            .iter()
+            .copied()
+            .filter(|id| *id != leader && is_remaining(id))
+            .collect();
         if others.is_empty() {
             return None;
         }
-        let apart = self.rng.random_range(2 * SECOND..6 * SECOND);
-        self.network.isolate(leader, &others, true, true);
-        self.schedule_after(apart, Event::Repair(Repair::Network));
+        let partition_duration = self.rng.random_range(2 * SECOND..6 * SECOND);
+        self.network.isolate(leader, &others, Direction::Both);
+        self.schedule_after(partition_duration, Event::Repair(Repair::Network));
         for id in others {
             if self.is_up(id) {
                 self.crash(id, Crash::PowerCut);
@@ -297,16 +310,16 @@ impl World {
         if !self.settings.faults || self.rng.random_bool(0.8) {
             return;
         }
-        let others: Vec<u64> = self.slots.keys().copied().filter(|to| *to != id).collect();
+        let others: Vec<u64> = self.hosts.keys().copied().filter(|to| *to != id).collect();
         if others.is_empty() {
             return;
         }
         let to = others[self.rng.random_range(0..others.len())];
-        let lasts = self.rng.random_range(100 * MILLI..SECOND);
+        let duration = self.rng.random_range(100 * MILLI..SECOND);
         let Some(node) = self.node(id) else { return };
         node.driver.transfer_leader(to);
-        self.network.isolate(id, &others, false, true);
-        self.schedule_after(lasts, Event::Repair(Repair::Network));
+        self.network.isolate(id, &others, Direction::Incoming);
+        self.schedule_after(duration, Event::Repair(Repair::Network));
         let name = "transfer while leases end";
         *self.report.faults.entry(name).or_default() += 1;
     }
@@ -316,7 +329,7 @@ impl World {
             return None;
         }
         let jump = self.rng.random_range(0..5 * SECOND);
-        self.slots.get_mut(&id)?.jumped += jump;
+        self.hosts.get_mut(&id)?.clock_offset += jump;
         Some("clock jump")
     }
 
@@ -330,10 +343,11 @@ impl World {
 
     /// The member with the newest term among those that consider themselves leader.
     fn leader(&self) -> Option<u64> {
-        let ups = self.slots.values().filter_map(|slot| slot.node.as_deref());
-        let statuses = ups.map(|node| node.driver.status());
-        let leaders = statuses.filter(|status| status.leader == status.id);
-        leaders
+        self.hosts
+            .values()
+            .filter_map(|host| host.node.as_deref())
+            .map(|node| node.driver.status())
+            .filter(|status| status.leader == status.id)
             .max_by_key(|status| status.term)
             .map(|status| status.id)
     }
@@ -342,56 +356,62 @@ impl World {
     fn change_members(&mut self) -> Option<&'static str> {
         let leader = self.leader()?;
         let status = self.node(leader)?.driver.status();
-        let known = self.node(leader)?.machine.published().members.clone();
-        let learner = known.learners().next().map(|member| member.id);
-        let voters: Vec<u64> = known.voters().map(|member| member.id).collect();
+        let membership = self.node(leader)?.machine.published().members.clone();
+        let learner = membership.learners().next().map(|member| member.id);
+        let voters: Vec<u64> = membership.voters().map(|member| member.id).collect();
         let draw = self.rng.random_range(0..10);
+
         if let Some(learner) = learner {
             let matched = |id| {
-                let mut peers = status.peers.iter();
-                peers
+                status
+                    .peers
+                    .iter()
                     .find(|peer| peer.id == id)
                     .map_or(0, |peer| peer.matched)
             };
             if draw < 2 {
-                self.configure(leader, |id| members::remove(id, learner));
+                self.configure(leader, |request_id| members::remove(request_id, learner));
                 return Some("removal of a learner");
             }
-            if matched(learner) * 100 < matched(leader) * READY_PERCENT || !known.may_promote() {
+            if matched(learner) * 100 < matched(leader) * READY_PERCENT || !membership.may_promote()
+            {
                 return None;
             }
             self.node(leader)?
-                .configure(|id| members::promote(id, learner));
+                .configure(|request_id| members::promote(request_id, learner));
             self.run_raft_thread(leader);
             return Some("promotion");
         }
-        let min_voters = self.keeper.min_voters;
+
+        let min_voters = self.admin.min_voters;
         if voters.len() < MAX_VOTERS && (draw < 5 || voters.len() <= min_voters) {
             let new = Member {
                 is_learner: true,
                 name: String::new(),
-                ..member(self.keeper.next)
+                ..member(self.admin.next_member_id)
             };
-            self.keeper.next += 1;
-            self.configure(leader, |id| members::add(id, &new));
+            self.admin.next_member_id += 1;
+            self.configure(leader, |request_id| members::add(request_id, &new));
             return Some("new learner");
         }
+
         if voters.len() <= min_voters {
             return None;
         }
-        let gone = match draw % 2 {
+        let removed = match draw % 2 {
             0 => leader,
             _ => voters[self.rng.random_range(0..voters.len())],
         };
+
         let active = status.peers.iter().filter(|peer| {
-            !peer.is_learner && peer.id != gone && (peer.recent_active || peer.id == leader)
+            !peer.is_learner && peer.id != removed && (peer.recent_active || peer.id == leader)
         });
         // As in the server: the remaining active voters must be a quorum.
-        if active.count() <= (voters.len() - 1) / 2 || !known.may_remove_voter(gone) {
+        if active.count() <= (voters.len() - 1) / 2 || !membership.may_remove_voter(removed) {
             return None;
         }
-        self.configure(leader, |id| members::remove(id, gone));
-        Some(match (gone == leader, voters.len()) {
+        self.configure(leader, |request_id| members::remove(request_id, removed));
+        Some(match (removed == leader, voters.len()) {
             (true, 2) => "removal of the leader of two",
             (true, _) => "removal of the leader",
             (false, _) => "removal",
@@ -409,18 +429,18 @@ impl World {
         match repair {
             Repair::Network => self.network.heal(),
             Repair::Disk(id) => {
-                if let Some(slot) = self.slots.get_mut(&id) {
-                    slot.slow_disk = 2 * MILLI;
+                if let Some(host) = self.hosts.get_mut(&id) {
+                    host.max_disk_latency = 2 * MILLI;
                 }
             }
             Repair::Apply(id) => {
-                if let Some(slot) = self.slots.get_mut(&id) {
-                    slot.slow_apply = MILLI;
+                if let Some(host) = self.hosts.get_mut(&id) {
+                    host.max_apply_delay = MILLI;
                 }
             }
-            Repair::Fuse(id) => {
+            Repair::CrashCountdown(id) => {
                 if let Some(node) = self.node(id) {
-                    node.fuse = None;
+                    node.crash_countdown = None;
                 }
             }
         }
@@ -432,11 +452,11 @@ impl World {
         self.settings.faults = false;
         self.network.heal();
         let now = self.now;
-        for slot in self.slots.values_mut() {
-            slot.hung_disk = now.min(slot.hung_disk);
-            slot.slow_disk = 2 * MILLI;
-            slot.slow_apply = MILLI;
-            if let Some(node) = slot.node.as_deref_mut() {
+        for host in self.hosts.values_mut() {
+            host.disk_hung_until = now.min(host.disk_hung_until);
+            host.max_disk_latency = 2 * MILLI;
+            host.max_apply_delay = MILLI;
+            if let Some(node) = host.node.as_deref_mut() {
                 node.cancel_crashes();
             }
         }

@@ -6,10 +6,11 @@
 //!
 //! It runs the production code: the raft driver, the write-ahead log, the state machine, the store and the watch hub,
 //! on an in-memory file system and engine. Only the server's threads are replaced: each of their steps is an event, and
-//! a crash may happen between any two. The crate `history` checks what clients and watchers saw.
+//! a crash may happen between any two. The crate `checker` checks what clients and watchers saw.
 //!
-//! Nothing depends on it. Start reading in `world.rs`: `World::handle_event` runs one event, and `World::heal` the
-//! final recovery. Then read `node.rs` (a member), `faults.rs` (fault injection) and `checks.rs` (invariants).
+//! Nothing depends on it. Start reading in `world.rs`: `World::handle_event` runs one event. `world/` has the members'
+//! hosts, the clients and the final recovery. Then read `node.rs` (a member), `faults.rs` (fault injection) and
+//! `checks.rs` (invariants).
 
 // Support for tests: a failed step is a failed test.
 #![allow(clippy::unwrap_used)]

@@ -24,7 +24,7 @@ use watch::{Demand, Hub};
 use crate::disk::{Buckets, Disk, LOG, engine_with, wal_options};
 
 /// Entries that are kept for members that lag a little.
-const CATCH_UP: u64 = 10;
+const CATCH_UP_ENTRIES: u64 = 10;
 /// Bytes of entries that stay in memory, that go in one message, and that are applied at once.
 const CACHE_BYTES: usize = 1 << 10;
 /// The maximum number of unacknowledged messages to a follower.
@@ -32,9 +32,9 @@ const MAX_INFLIGHT: usize = 16;
 /// The raft tick interval, as in etcd.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// Added to leases when the leader changes, as the server adds its election timeout.
-const ELECTION: Duration = Duration::from_secs(1);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// A proposal is dropped if raft does not accept it within this time.
-const PROPOSAL_LIMIT: Duration = Duration::from_secs(3);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A read without a response is retried after this time.
 const READ_RETRY: Duration = Duration::from_millis(500);
 /// The event buffer of a stream, in bytes. It is small, so that watchers often fall back to reading history.
@@ -44,7 +44,7 @@ const BATCH_CHANGES: usize = 4;
 /// Larger responses are fragmented for watchers that accept fragments.
 const FRAGMENT_BYTES: usize = 200;
 /// A longer gap between two lease scans counts as a pause.
-const PAUSE: Duration = Duration::from_secs(2);
+const PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
 /// The interval between lease scans.
 pub(crate) const LEASE_SCAN: Duration = Duration::from_millis(500);
 /// The engines of members are compared at entries that are multiples of this.
@@ -56,8 +56,8 @@ pub(crate) const EXPIRY_FLAG: u64 = 1 << 63;
 /// Why a member dies.
 #[derive(Debug)]
 pub(crate) enum DeathCause {
-    /// Its crash countdown, `fuse`, reached zero.
-    Fuse,
+    /// Its crash countdown, `crash_countdown`, reached zero.
+    CrashCountdown,
     /// Its log could not be written.
     Disk(String),
 }
@@ -68,9 +68,9 @@ pub(crate) enum Waiter {
     /// An operation of a client.
     Client(usize),
     /// The member itself, which publishes its attributes.
-    Itself,
+    Publish,
     /// The simulated administrator, which changes the membership.
-    Keeper,
+    Admin,
 }
 
 /// A caller that waits until the leader is confirmed and all committed entries are applied.
@@ -79,7 +79,7 @@ pub(crate) enum Reader {
     /// An operation of a client.
     Client(usize),
     /// A lease renewal, with its start time on the member's clock.
-    Holder(i64, Duration),
+    LeaseRenewal(i64, Duration),
 }
 
 /// A lease that has expired by this leader's clock.
@@ -93,8 +93,8 @@ struct ExpiredLease {
 }
 
 /// A round of linearizable reads.
-struct Round {
-    asked: Duration,
+struct ReadRound {
+    sent_at: Duration,
     readers: Vec<Reader>,
 }
 
@@ -121,7 +121,7 @@ pub(crate) struct Applied {
 pub(crate) struct NodeOutput {
     pub send: Vec<Message>,
     /// Senders of snapshots, and whether each snapshot was accepted.
-    pub taken: Vec<(u64, bool)>,
+    pub snapshot_results: Vec<(u64, bool)>,
     /// Reads that can be answered.
     pub reads: Vec<Reader>,
 }
@@ -130,7 +130,7 @@ pub(crate) struct NodeOutput {
 pub(crate) struct Node {
     pub id: u64,
     /// Identifies this run of the member. It is unique across all members.
-    pub life: u64,
+    pub incarnation: u64,
     pub disk: Disk,
     pub driver: Driver,
     pub machine: Machine<MemEngine>,
@@ -146,7 +146,7 @@ pub(crate) struct Node {
     /// member may ever apply them one by one.
     pub unreported: Option<(Vec<Entry>, Vec<RevisionEvents>)>,
     /// Snapshots that this member sends, by their index.
-    pub sends: BTreeMap<u64, Arc<Buckets>>,
+    pub outgoing_snapshots: BTreeMap<u64, Arc<Buckets>>,
     /// Column families that the current defragmentation has yet to rewrite.
     pub fragmented: VecDeque<Family>,
     /// The number of installed snapshots.
@@ -156,23 +156,24 @@ pub(crate) struct Node {
     /// Whether disk errors are expected.
     pub disk_may_fail: bool,
     /// Whether the disk only pretends to sync. This is the control case, which must fail.
-    pub forgets: bool,
+    pub skips_sync: bool,
     /// The number of steps until it crashes.
-    pub fuse: Option<u32>,
+    pub crash_countdown: Option<u32>,
     /// Pending requests, by their IDs.
-    asked: BTreeMap<u64, Waiter>,
-    held: VecDeque<(u64, Bytes, Duration)>,
+    waiters: BTreeMap<u64, Waiter>,
+    /// Proposals that raft has not accepted yet: ID, data and deadline.
+    queued_proposals: VecDeque<(u64, Bytes, Duration)>,
     /// Leases that have expired by this member's clock. Their revocations are proposed a while later.
-    decided: Vec<ExpiredLease>,
+    expired_leases: Vec<ExpiredLease>,
     readers: Vec<Reader>,
-    rounds: BTreeMap<u64, Round>,
+    rounds: BTreeMap<u64, ReadRound>,
     ready: Vec<(ReadReady, Vec<Reader>)>,
     /// The sender of a snapshot that is not yet in the log, and the write that contains the snapshot.
     pub received: Option<(u64, Option<u64>)>,
-    leads: bool,
+    is_leader: bool,
     /// Whether it has won an election that the world has not handled yet.
     pub elected: bool,
-    scanned: Duration,
+    last_lease_scan: Duration,
     next_id: u64,
 }
 
@@ -181,13 +182,15 @@ impl Node {
     ///
     /// # Errors
     /// The log is damaged.
-    pub fn start(id: u64, life: u64, mut disk: Disk, seed: u64) -> Result<Self, wal::Error> {
+    pub fn start(id: u64, incarnation: u64, mut disk: Disk, seed: u64) -> Result<Self, wal::Error> {
         let files = Arc::clone(&disk.files);
         let open = |at_most| Wal::open(Arc::clone(&files), Path::new(LOG), at_most, wal_options());
         let (mut wal, mut recovered) = open(u64::MAX)?;
-        let persisted = state::persisted(&*disk.engine).unwrap();
-        let applied = persisted.map_or(0, |state| state.applied.index);
+        let applied = state::persisted(&*disk.engine)
+            .unwrap()
+            .map_or(0, |state| state.applied.index);
         let start = recovered.start.mark.index;
+        // A crash between saving a received snapshot and installing it leaves the engine behind the log's start.
         if start > applied {
             match disk.received.get(&start) {
                 Some(state) => disk.engine = engine_with(state),
@@ -197,6 +200,7 @@ impl Node {
                 }
             }
         }
+
         let options = Options {
             member_id: id,
             quota_bytes: -1,
@@ -205,11 +209,13 @@ impl Node {
         };
         let machine = Machine::open(Arc::clone(&disk.engine), options).unwrap();
         let applied = machine.published().applied.index;
-        let (first_index, last_index) = (wal.first_index(), wal.last_index());
+
+        let first_index = wal.first_index();
+        let last_index = wal.last_index();
         assert!(applied <= last_index, "the engine is ahead of the log");
         let reader = wal.reader();
-        let known = first_index.saturating_sub(1).max(1);
-        let terms = consensus::term_runs(known, last_index, |index| reader.term(index));
+        let first_known = first_index.saturating_sub(1).max(1);
+        let terms = consensus::term_runs(first_known, last_index, |index| reader.term(index));
         let last_term = reader.term(last_index).unwrap_or_default();
         let mut hard_state = recovered.hard_state;
         if hard_state.term() < last_term {
@@ -226,6 +232,7 @@ impl Node {
             last_term,
             terms: terms.unwrap(),
         };
+
         let config = Config {
             seed,
             // Small, so that entries are evicted and outputs are split within a minute.
@@ -235,12 +242,14 @@ impl Node {
             max_inflight: MAX_INFLIGHT,
             ..Config::new(id)
         };
+
         let mut hub = Hub::new(machine.published().view.revision(), FRAGMENT_BYTES);
         hub.limit_streams(STREAM_BYTES);
         hub.limit_batches(BATCH_CHANGES);
+
         Ok(Self {
             id,
-            life,
+            incarnation,
             driver: Driver::new(config, boot).unwrap(),
             machine,
             hub,
@@ -251,30 +260,30 @@ impl Node {
             fetches: VecDeque::new(),
             to_apply: VecDeque::new(),
             unreported: None,
-            sends: BTreeMap::new(),
+            outgoing_snapshots: BTreeMap::new(),
             fragmented: VecDeque::new(),
             installed: 0,
             serving: false,
             disk_may_fail: false,
-            forgets: false,
-            fuse: None,
-            asked: BTreeMap::new(),
-            held: VecDeque::new(),
-            decided: Vec::new(),
+            skips_sync: false,
+            crash_countdown: None,
+            waiters: BTreeMap::new(),
+            queued_proposals: VecDeque::new(),
+            expired_leases: Vec::new(),
             readers: Vec::new(),
             rounds: BTreeMap::new(),
             ready: Vec::new(),
             received: None,
-            leads: false,
+            is_leader: false,
             elected: false,
-            scanned: Duration::ZERO,
-            next_id: life << 32,
+            last_lease_scan: Duration::ZERO,
+            next_id: incarnation << 32,
         })
     }
 
     /// Cancels all pending crashes.
     pub fn cancel_crashes(&mut self) {
-        self.fuse = None;
+        self.crash_countdown = None;
         self.disk_may_fail = false;
         self.disk.files.fail_after(u64::MAX);
         self.disk.files.fill_after(u64::MAX);
@@ -282,10 +291,10 @@ impl Node {
 
     /// A point at which a crash may happen.
     fn crash_point(&mut self) -> Result<(), DeathCause> {
-        match &mut self.fuse {
-            Some(0) => Err(DeathCause::Fuse),
-            Some(left) => {
-                *left -= 1;
+        match &mut self.crash_countdown {
+            Some(0) => Err(DeathCause::CrashCountdown),
+            Some(remaining) => {
+                *remaining -= 1;
                 Ok(())
             }
             None => Ok(()),
@@ -298,20 +307,26 @@ impl Node {
     }
 
     /// Proposes a write request.
-    pub fn propose(&mut self, mut request: InternalRaftRequest, waits: Waiter, now: Duration) {
+    pub fn propose(&mut self, mut request: InternalRaftRequest, waiter: Waiter, now: Duration) {
         let id = self.next_id();
         request.header = Some(RequestHeader {
             id,
             ..RequestHeader::default()
         });
-        self.asked.insert(id, waits);
+        self.waiters.insert(id, waiter);
         let data = request.encode_to_vec().into();
-        self.held.push_back((id, data, now + PROPOSAL_LIMIT));
+        self.queued_proposals
+            .push_back((id, data, now + PROPOSAL_TIMEOUT));
     }
 
     /// Publishes this member's attributes. It serves once that entry is applied.
     pub fn publish(&mut self, now: Duration) {
-        if self.serving || self.asked.values().any(|waits| *waits == Waiter::Itself) {
+        if self.serving
+            || self
+                .waiters
+                .values()
+                .any(|waiter| *waiter == Waiter::Publish)
+        {
             return;
         }
         let request = InternalRaftRequest {
@@ -324,7 +339,7 @@ impl Node {
             }),
             ..InternalRaftRequest::default()
         };
-        self.propose(request, Waiter::Itself, now);
+        self.propose(request, Waiter::Publish, now);
     }
 
     /// Proposes a new cluster version.
@@ -335,14 +350,14 @@ impl Node {
             }),
             ..InternalRaftRequest::default()
         };
-        self.propose(request, Waiter::Keeper, now);
+        self.propose(request, Waiter::Admin, now);
     }
 
     /// Proposes a membership change with a request ID of this member. The change is not queued: it was validated for
     /// the current members, and after another change it could remove the last one.
     pub fn configure(&mut self, change: impl FnOnce(u64) -> ConfChange) {
         let id = self.next_id();
-        self.asked.insert(id, Waiter::Keeper);
+        self.waiters.insert(id, Waiter::Admin);
         let _ = self.driver.propose_conf_change(&change(id));
     }
 
@@ -353,7 +368,7 @@ impl Node {
 
     /// Renews a lease, if a quorum has recently confirmed this leader. Returns whether the lease was renewed.
     pub fn renew(&self, lease: i64, since: Duration, now: Duration) -> bool {
-        now.saturating_sub(since) <= ELECTION
+        now.saturating_sub(since) <= ELECTION_TIMEOUT
             && self.with_leases(|leases| {
                 leases.is_primary() && matches!(leases.renew(lease, now), Ok(Some(_)))
             })
@@ -361,35 +376,40 @@ impl Node {
 
     /// One iteration of the raft thread: passes pending input to raft, and handles its outputs.
     pub fn run_raft_round(&mut self, now: Duration) -> Result<NodeOutput, DeathCause> {
-        self.hand_over(now);
-        let mut out = NodeOutput::default();
+        self.submit_queued(now);
+        let mut outputs = NodeOutput::default();
         while let Some(output) = self.driver.poll() {
             self.crash_point()?;
-            self.take(output, now, &mut out);
+            self.handle_output(output, now, &mut outputs);
         }
         // If the snapshot is not queued for the log, raft has ignored it.
         if let Some((from, _)) = self.received.take_if(|(_, number)| number.is_none()) {
-            out.taken.push((from, true));
+            outputs.snapshot_results.push((from, true));
         }
-        out.reads = self.take_due_reads();
-        Ok(out)
+        outputs.reads = self.take_due_reads();
+        Ok(outputs)
     }
 
-    fn hand_over(&mut self, now: Duration) {
-        let asked = &mut self.asked;
-        self.held.retain(|(id, _, deadline)| {
-            let waits = *deadline > now;
-            if !waits {
-                asked.remove(id);
+    fn submit_queued(&mut self, now: Duration) {
+        let waiters = &mut self.waiters;
+        self.queued_proposals.retain(|(id, _, deadline)| {
+            let is_pending = *deadline > now;
+            if !is_pending {
+                waiters.remove(id);
             }
-            waits
+            is_pending
         });
-        if !self.held.is_empty() {
-            let entries = self.held.iter().map(|(_, data, _)| data.clone());
+
+        if !self.queued_proposals.is_empty() {
+            let entries = self
+                .queued_proposals
+                .iter()
+                .map(|(_, data, _)| data.clone());
             if self.driver.propose(entries.collect()).is_ok() {
-                self.held.clear();
+                self.queued_proposals.clear();
             }
         }
+
         if !self.readers.is_empty() {
             let readers = std::mem::take(&mut self.readers);
             let ctx = self.next_id();
@@ -399,20 +419,26 @@ impl Node {
                 return;
             }
             let _ = self.driver.read_index(ctx);
-            let asked = now;
-            self.rounds.insert(ctx, Round { asked, readers });
+            self.rounds.insert(
+                ctx,
+                ReadRound {
+                    sent_at: now,
+                    readers,
+                },
+            );
         }
     }
 
-    fn take(&mut self, output: Output, now: Duration, out: &mut NodeOutput) {
+    fn handle_output(&mut self, output: Output, now: Duration, outputs: &mut NodeOutput) {
         if let Some(soft) = output.soft {
-            if self.leads {
+            if self.is_leader {
                 self.with_leases(Lessor::demote);
             }
-            self.elected |= !self.leads && soft.role == Role::Leader;
-            self.leads = soft.role == Role::Leader;
+            self.elected |= !self.is_leader && soft.role == Role::Leader;
+            self.is_leader = soft.role == Role::Leader;
         }
-        out.send.extend(output.send);
+
+        outputs.send.extend(output.send);
         if let Some(append) = output.append {
             if append.snapshot.is_some()
                 && let Some((_, number)) = &mut self.received
@@ -421,12 +447,14 @@ impl Node {
             }
             self.appends.push_back((append, now));
         }
+
         if let Some(snapshot) = output.install {
             self.to_apply.push_back(ToApply::Install(snapshot));
         }
         if !output.apply.is_empty() {
             self.to_apply.push_back(ToApply::Entries(output.apply));
         }
+
         for read in output.reads {
             if let Some(round) = self.rounds.remove(&read.ctx) {
                 self.ready.push((read, round.readers));
@@ -446,7 +474,12 @@ impl Node {
     }
 
     /// Handles a message from a peer. `state` accompanies a snapshot.
-    pub fn step(&mut self, message: Message, state: Option<Arc<Buckets>>, out: &mut NodeOutput) {
+    pub fn step(
+        &mut self,
+        message: Message,
+        state: Option<Arc<Buckets>>,
+        outputs: &mut NodeOutput,
+    ) {
         let from = message.from();
         let admitted = state::validate::admit_message(&message);
         assert!(admitted.is_ok(), "{admitted:?}");
@@ -459,43 +492,52 @@ impl Node {
             Ok(()) if is_snapshot => {
                 // This supersedes an earlier snapshot whose sender has no response yet.
                 let overtaken = self.received.replace((from, None));
-                out.taken.extend(overtaken.map(|(from, _)| (from, false)));
+                outputs
+                    .snapshot_results
+                    .extend(overtaken.map(|(from, _)| (from, false)));
             }
             Ok(()) => {}
             Err(error) => {
                 assert!(!error.is_fatal(), "member {}: {error}", self.id);
                 if is_snapshot {
-                    out.taken.push((from, false));
+                    outputs.snapshot_results.push((from, false));
                 }
             }
         }
     }
 
-    /// One iteration of the log thread: performs up to `gather` pending writes with one sync.
-    pub fn write(&mut self, gather: usize) -> Result<NodeOutput, DeathCause> {
-        let count = self.appends.len().min(gather);
-        let appends: Vec<Append> = self.appends.drain(..count).map(|(one, _)| one).collect();
-        let sync = appends.iter().any(|append| append.must_sync) && !self.forgets;
-        let mut out = NodeOutput::default();
+    /// One iteration of the log thread: performs up to `max_batch` pending writes with one sync.
+    pub fn write(&mut self, max_batch: usize) -> Result<NodeOutput, DeathCause> {
+        let count = self.appends.len().min(max_batch);
+        let appends: Vec<Append> = self
+            .appends
+            .drain(..count)
+            .map(|(append, _)| append)
+            .collect();
+        let sync = appends.iter().any(|append| append.must_sync) && !self.skips_sync;
+
+        let mut outputs = NodeOutput::default();
         let mut written = None;
-        for (at, append) in appends.into_iter().enumerate() {
+        for (position, append) in appends.into_iter().enumerate() {
             self.crash_point()?;
-            self.write_one(&append, sync && at + 1 == count)
+            self.write_one(&append, sync && position + 1 == count)
                 .map_err(disk_failure)?;
-            out.send.extend(append.then_send);
+            outputs.send.extend(append.then_send);
             written = Some(append.number);
         }
+
         if let Some(number) = written {
             self.driver.persisted(number);
         }
         self.crash_point()?;
         // Not earlier: if the member crashes above, `received` must still name the sender, which then sees its
         // connection close.
-        let due = |(_, at): &mut (u64, Option<u64>)| at.is_some_and(|at| Some(at) <= written);
-        if let Some((from, _)) = self.received.take_if(due) {
-            out.taken.push((from, true));
+        let is_written =
+            |(_, number): &mut (u64, Option<u64>)| number.is_some() && *number <= written;
+        if let Some((from, _)) = self.received.take_if(is_written) {
+            outputs.snapshot_results.push((from, true));
         }
-        Ok(out)
+        Ok(outputs)
     }
 
     fn write_one(&mut self, append: &Append, sync: bool) -> Result<(), wal::Error> {
@@ -536,9 +578,9 @@ impl Node {
         }
     }
 
-    /// Applies the oldest committed entries, up to `gather` outputs' at once, as the apply thread
+    /// Applies the oldest committed entries, up to `max_batch` outputs' at once, as the apply thread
     /// does.
-    pub fn apply(&mut self, gather: usize, now: Duration) -> Result<Applied, DeathCause> {
+    pub fn apply(&mut self, max_batch: usize, now: Duration) -> Result<Applied, DeathCause> {
         self.crash_point()?;
         match self.to_apply.pop_front() {
             None => Ok(Applied::default()),
@@ -551,7 +593,7 @@ impl Node {
                 })
             }
             Some(ToApply::Entries(mut entries)) => {
-                for _ in 1..gather {
+                for _ in 1..max_batch {
                     match self.to_apply.pop_front() {
                         Some(ToApply::Entries(more)) => entries.extend(more),
                         Some(other) => {
@@ -561,11 +603,12 @@ impl Node {
                         None => break,
                     }
                 }
+
                 // Batches end where members are compared.
                 let stop = entries
                     .iter()
                     .position(|entry| entry.index() % COMPARE_EVERY == 0)
-                    .map_or(entries.len(), |at| at + 1);
+                    .map_or(entries.len(), |position| position + 1);
                 let rest = entries.split_off(stop);
                 if !rest.is_empty() {
                     self.to_apply.push_front(ToApply::Entries(rest));
@@ -580,35 +623,43 @@ impl Node {
     }
 
     fn apply_entries(&mut self, entries: Vec<Entry>, now: Duration) -> Result<Applied, DeathCause> {
-        let asked = &self.asked;
+        let waiters = &self.waiters;
         let outcome = self
             .machine
-            .apply(&entries, now, &|id| asked.contains_key(&id))
+            .apply(&entries, now, &|id| waiters.contains_key(&id))
             .unwrap();
         assert!(outcome.rest_of(&entries).is_empty(), "no batch is large");
         let events = outcome.changes.events(&outcome.published.view).unwrap();
         self.unreported = Some((entries.clone(), events.clone()));
+
         self.crash_point()?;
         if !outcome.conf_changes.is_empty() {
             self.disk.engine.flush_all(true).unwrap();
             self.crash_point()?;
         }
         self.unreported = None;
+
         let applied = outcome.published.applied;
         let revision = outcome.published.view.revision();
         let changes = &outcome.changes;
         match self.hub.demand(changes) {
             Demand::Nothing => _ = self.hub.publish(&[], revision),
-            Demand::Events => _ = (self.hub).publish(&changes.events_without_previous(), revision),
+            Demand::Events => {
+                _ = self
+                    .hub
+                    .publish(&changes.events_without_previous(), revision)
+            }
             Demand::EventsWithPrevious => _ = self.hub.publish(&events, revision),
             Demand::History => self.hub.publish_in_history(changes, revision),
         }
-        if outcome.term_began && self.leads && applied.term == self.driver.status().term {
-            self.with_leases(|leases| leases.promote(now, ELECTION));
+
+        if outcome.term_began && self.is_leader && applied.term == self.driver.status().term {
+            self.with_leases(|leases| leases.promote(now, ELECTION_TIMEOUT));
         }
         let hash = outcome
             .compaction_hash
             .map(|hash| hash.compute(drop).unwrap());
+
         let mut members = Vec::new();
         for change in outcome.conf_changes {
             if let Some(change) = change.change {
@@ -617,10 +668,13 @@ impl Node {
             members.extend(change.member);
         }
         self.driver.report_applied(applied.index);
-        let replies = outcome.replies.into_iter();
-        let replies = replies.filter_map(|(id, reply)| Some((self.asked.remove(&id)?, reply)));
-        let replies: Vec<_> = replies.collect();
-        if replies.iter().any(|(waits, _)| *waits == Waiter::Itself) {
+
+        let replies: Vec<_> = outcome
+            .replies
+            .into_iter()
+            .filter_map(|(id, reply)| Some((self.waiters.remove(&id)?, reply)))
+            .collect();
+        if replies.iter().any(|(waiter, _)| *waiter == Waiter::Publish) {
             self.serving = true;
         }
         Ok(Applied {
@@ -640,7 +694,8 @@ impl Node {
         state::export(published.view.snapshot(), &mut state).unwrap();
         let snapshot = state::raft_snapshot(&published);
         if self.driver.offer_snapshot(peer, snapshot).is_ok() {
-            self.sends.insert(published.applied.index, Arc::new(state));
+            self.outgoing_snapshots
+                .insert(published.applied.index, Arc::new(state));
         }
     }
 
@@ -657,7 +712,9 @@ impl Node {
         self.hub
             .resync_after_snapshot(replaced.published.view.revision());
         self.driver.report_applied(index);
-        self.disk.received.retain(|of, _| *of >= index);
+        self.disk
+            .received
+            .retain(|snapshot_index, _| *snapshot_index >= index);
         self.installed += 1;
         replaced.members
     }
@@ -670,7 +727,7 @@ impl Node {
         let applied = persisted.applied;
         let keep = applied
             .index
-            .min(self.wal.last_index().saturating_sub(CATCH_UP));
+            .min(self.wal.last_index().saturating_sub(CATCH_UP_ENTRIES));
         let first = self.wal.first_index();
         if keep <= first || first > applied.index || !self.wal.is_releasable(keep) {
             return Ok(());
@@ -679,8 +736,9 @@ impl Node {
             index: applied.index,
             term: applied.term,
         };
-        let saved = self.wal.save_snapshot_mark(mark, persisted.conf_state);
-        saved.map_err(disk_failure)?;
+        self.wal
+            .save_snapshot_mark(mark, persisted.conf_state)
+            .map_err(disk_failure)?;
         self.crash_point()?;
         self.wal.release(keep).map_err(disk_failure)?;
         self.crash_point()?;
@@ -711,20 +769,22 @@ impl Node {
 
     /// Finds expired leases and queues their revocations. Returns the request IDs.
     pub fn scan_leases(&mut self, now: Duration) -> Vec<u64> {
-        let pause = now.saturating_sub(self.scanned);
-        self.scanned = now;
-        let ended = self.with_leases(|leases| {
+        let pause = now.saturating_sub(self.last_lease_scan);
+        self.last_lease_scan = now;
+        let expired = self.with_leases(|leases| {
             if !leases.is_primary() {
                 return Vec::new();
             }
-            if pause > PAUSE {
+            if pause > PAUSE_THRESHOLD {
                 leases.extend_by_pause(pause - LEASE_SCAN);
             }
             leases.take_expired(now, REVOKES_PER_SCAN)
         });
-        let (term, committed) = (self.driver.status().term, self.driver.commit());
+
+        let term = self.driver.status().term;
+        let committed = self.driver.commit();
         let mut requests = Vec::new();
-        for lease in ended {
+        for lease in expired {
             let request_id = self.next_id() | EXPIRY_FLAG;
             requests.push(request_id);
             let request = InternalRaftRequest {
@@ -735,7 +795,7 @@ impl Node {
                 lease_revoke: Some(LeaseRevokeRequest { id: lease }),
                 ..InternalRaftRequest::default()
             };
-            self.decided.push(ExpiredLease {
+            self.expired_leases.push(ExpiredLease {
                 lease,
                 term,
                 committed,
@@ -746,8 +806,8 @@ impl Node {
     }
 
     /// Runs a closure on the lessor.
-    pub fn with_leases<T>(&self, act: impl FnOnce(&mut Lessor) -> T) -> T {
-        act(&mut self.machine.lessor().lock().unwrap())
+    pub fn with_leases<T>(&self, action: impl FnOnce(&mut Lessor) -> T) -> T {
+        action(&mut self.machine.lessor().lock().unwrap())
     }
 
     fn apply_conf_change(&mut self, change: &ConfChange) {
@@ -757,26 +817,30 @@ impl Node {
     /// Ticks the raft clock, and retries unanswered reads.
     pub fn tick(&mut self, now: Duration) {
         let applied = self.machine.published().applied.index;
-        let (due, wait): (Vec<ExpiredLease>, _) = std::mem::take(&mut self.decided)
+        let (due, later): (Vec<ExpiredLease>, _) = std::mem::take(&mut self.expired_leases)
             .into_iter()
-            .partition(|ended| ended.committed <= applied);
-        self.decided = wait;
-        for ended in due {
-            if self.with_leases(|leases| leases.has_ended(ended.lease)) {
+            .partition(|expired| expired.committed <= applied);
+        self.expired_leases = later;
+        for expired in due {
+            if self.with_leases(|leases| leases.has_ended(expired.lease)) {
                 // A proposal that raft rejects is dropped.
-                let proposed = vec![ended.request];
-                let _ = self.driver.propose_as_leader(ended.term, proposed);
+                let proposed = vec![expired.request];
+                let _ = self.driver.propose_as_leader(expired.term, proposed);
             }
         }
-        let oldest = self
+
+        let age = self
             .appends
             .front()
-            .map(|(_, since)| now.saturating_sub(*since));
-        let age = oldest.unwrap_or_default().as_nanos() / TICK.as_nanos();
+            .map(|(_, since)| now.saturating_sub(*since))
+            .unwrap_or_default()
+            .as_nanos()
+            / TICK.as_nanos();
         self.driver.tick(usize::try_from(age).unwrap());
+
         for (ctx, round) in &mut self.rounds {
-            if now.saturating_sub(round.asked) >= READ_RETRY {
-                round.asked = now;
+            if now.saturating_sub(round.sent_at) >= READ_RETRY {
+                round.sent_at = now;
                 let _ = self.driver.read_index(*ctx);
             }
         }

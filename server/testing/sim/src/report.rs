@@ -40,13 +40,13 @@ pub struct Report {
     /// Members that started.
     pub starts: u64,
     /// Disks on which a bit was flipped.
-    pub decays: u64,
+    pub bit_flips: u64,
     /// Members that refused to start on such a disk.
     pub refused_starts: u64,
     /// Snapshots that members installed.
     pub snapshots: u64,
     /// Versions that the cluster has had.
-    pub raised: u64,
+    pub cluster_versions: u64,
     /// The number of faults of each kind.
     pub faults: BTreeMap<&'static str, u64>,
 }
@@ -79,10 +79,10 @@ impl Report {
             (&mut self.leaders, other.leaders),
             (&mut self.crashes, other.crashes),
             (&mut self.starts, other.starts),
-            (&mut self.decays, other.decays),
+            (&mut self.bit_flips, other.bit_flips),
             (&mut self.refused_starts, other.refused_starts),
             (&mut self.snapshots, other.snapshots),
-            (&mut self.raised, other.raised),
+            (&mut self.cluster_versions, other.cluster_versions),
         ];
         for (sum, number) in numbers {
             *sum += number;
@@ -125,7 +125,7 @@ impl fmt::Display for Report {
         writeln!(
             f,
             "{} crashes, {} starts; {} disks decayed, {} refused; {} versions of clusters",
-            self.crashes, self.starts, self.decays, self.refused_starts, self.raised
+            self.crashes, self.starts, self.bit_flips, self.refused_starts, self.cluster_versions
         )?;
         write!(f, "{} faults: {:?}", self.total_faults(), self.faults)
     }

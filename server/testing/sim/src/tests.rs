@@ -1,5 +1,5 @@
 //! Simulates a fixed range of seeds. `CAIRN_SIM` sets their number, `CAIRN_SIM_SEED` the first one. `make sim` uses
-//! other seeds. Repeat a failed seed with `make sim SEED=...`, and add it to [`NAMED`] once you understand it.
+//! other seeds. Repeat a failed seed with `make sim SEED=...`, and add it to [`REGRESSION_SEEDS`] once you understand it.
 
 use crate::{Report, Settings, World};
 
@@ -8,7 +8,7 @@ const RUNS: u64 = 400;
 /// The first seed.
 const FIRST: u64 = 1_885_287_434_158_107;
 /// Seeds that once found a bug: an injected bug of etcd (see `BUGS.md`), or one of ours.
-const NAMED: &[(&str, u64)] = &[
+const REGRESSION_SEEDS: &[(&str, u64)] = &[
     ("etcd #13766 #15220 #17529 #17780 #18089 #18667 #19179", 0),
     ("etcd #15271 #20221", 1),
     ("etcd #14370", 2),
@@ -29,39 +29,51 @@ fn setting(name: &str) -> Option<u64> {
 }
 
 #[test]
-fn a_cluster_keeps_its_promises_whatever_happens() {
+fn invariants_hold_under_random_faults() {
     let first = setting("CAIRN_SIM_SEED").unwrap_or(FIRST);
     let runs = setting("CAIRN_SIM").unwrap_or(RUNS);
-    let mut all = Report::default();
+    let mut total = Report::default();
     for seed in first..first + runs {
-        all.add(&run(seed));
+        total.add(&run(seed));
     }
-    println!("{runs} worlds: {all}");
+    println!("{runs} worlds: {total}");
     if runs < RUNS / 10 {
         return;
     }
+
     // A world without activity would pass every check.
-    assert!(all.operations >= 20 * all.seconds, "{all}");
-    assert!(all.answered > all.operations / 2, "{all}");
-    assert!(5 * all.total_faults() >= all.seconds, "{all}");
-    assert!(all.crashes > 3 * runs && all.leaders > 2 * runs, "{all}");
-    assert!(all.snapshots > runs && all.refused_starts > 0, "{all}");
-    assert!(all.unknown_done > runs && all.expired > runs, "{all}");
-    assert!(all.renewed > 5 * runs, "{all}");
+    assert!(total.operations >= 20 * total.seconds, "{total}");
+    assert!(total.answered > total.operations / 2, "{total}");
+    assert!(5 * total.total_faults() >= total.seconds, "{total}");
     assert!(
-        all.faults.contains_key("removal of the leader of two"),
-        "{all}"
+        total.crashes > 3 * runs && total.leaders > 2 * runs,
+        "{total}"
     );
-    assert!(all.progress > 50 * runs, "{all}");
+    assert!(
+        total.snapshots > runs && total.refused_starts > 0,
+        "{total}"
+    );
+    assert!(total.unknown_done > runs && total.expired > runs, "{total}");
+    assert!(total.renewed > 5 * runs, "{total}");
+    assert!(
+        total.faults.contains_key("removal of the leader of two"),
+        "{total}"
+    );
+    assert!(total.progress > 50 * runs, "{total}");
+    // All five faults that hit a new leader occur.
+    let is_new_leader_fault = |name: &&&str| name.contains("new leader");
+    assert_eq!(
+        total.faults.keys().filter(is_new_leader_fault).count(),
+        5,
+        "{total}"
+    );
     // In some worlds, members of the previous version are replaced one by one.
-    let of_new_leaders = |name: &&&str| name.contains("new leader");
-    assert_eq!(all.faults.keys().filter(of_new_leaders).count(), 5, "{all}");
-    assert!(all.raised > runs + runs / 5, "{all}");
+    assert!(total.cluster_versions > runs + runs / 5, "{total}");
 }
 
 #[test]
-fn seeds_that_have_shown_something() {
-    for (name, seed) in NAMED {
+fn regression_seeds_pass() {
+    for (name, seed) in REGRESSION_SEEDS {
         println!("{name}");
         run(*seed);
     }
@@ -70,10 +82,10 @@ fn seeds_that_have_shown_something() {
 /// Without this control, the tests above might check nothing.
 #[test]
 #[should_panic]
-fn disks_that_do_not_sync_are_found_out() {
+fn disks_that_skip_sync_violate_invariants() {
     for seed in 0..20 {
         let settings = Settings {
-            forgetful_disks: true,
+            disks_skip_sync: true,
             ..Settings::default()
         };
         World::new(seed, settings).run();
@@ -81,7 +93,7 @@ fn disks_that_do_not_sync_are_found_out() {
 }
 
 #[test]
-fn a_world_without_faults_answers_everything() {
+fn world_without_faults_has_no_crashes() {
     let settings = Settings {
         faults: false,
         ..Settings::default()
@@ -92,6 +104,6 @@ fn a_world_without_faults_answers_everything() {
 }
 
 #[test]
-fn a_seed_makes_one_world() {
+fn same_seed_gives_same_report() {
     assert_eq!(run(7), run(7));
 }

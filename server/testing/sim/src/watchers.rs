@@ -23,13 +23,13 @@ struct Watcher {
     /// Its next start revision; 0 for future events only.
     next: i64,
     /// The fragments of an incomplete response.
-    part: Vec<Event>,
+    fragments: Vec<Event>,
 }
 
 /// A client's stream.
 pub(crate) struct Session {
-    /// The member's ID, its run, and the stream ID there.
-    at: Option<(u64, u64, u64)>,
+    /// The member's ID, its incarnation, and the stream ID there.
+    connection: Option<(u64, u64, u64)>,
     watchers: Vec<Watcher>,
     /// How often the stream was opened.
     pub opened: usize,
@@ -53,10 +53,10 @@ impl Session {
             progress_notify: rng.random_bool(0.5),
             fragment: rng.random_bool(0.3),
             next: rng.random_range(0..2),
-            part: Vec::new(),
+            fragments: Vec::new(),
         };
         Self {
-            at: None,
+            connection: None,
             watchers: (0..WATCHERS).map(watcher).collect(),
             opened: 0,
         }
@@ -64,23 +64,24 @@ impl Session {
 
     /// The member and the run that the stream is connected to.
     pub fn member(&self) -> Option<(u64, u64)> {
-        self.at.map(|(id, life, _)| (id, life))
+        self.connection
+            .map(|(id, incarnation, _)| (id, incarnation))
     }
 
     /// Opens a stream at a member, and resumes all watchers there.
     pub fn open(&mut self, node: &mut Node) {
         let stream = node.hub.open_stream();
-        self.at = Some((node.id, node.life, stream));
+        self.connection = Some((node.id, node.incarnation, stream));
         self.opened += 1;
         for (watcher, id) in self.watchers.iter_mut().zip(1..) {
-            watcher.part.clear();
+            watcher.fragments.clear();
             watcher.create(node, stream, id);
         }
     }
 
     /// The stream is gone, or the client closes it.
     pub fn close(&mut self, node: Option<&mut Node>, now: Time) {
-        let Some((_, _, stream)) = self.at.take() else {
+        let Some((_, _, stream)) = self.connection.take() else {
             return;
         };
         if let Some(node) = node {
@@ -92,8 +93,8 @@ impl Session {
     }
 
     /// Reads the responses that are queued at the member.
-    pub fn take(&mut self, node: &mut Node, now: Time) {
-        let Some((_, _, stream)) = self.at else {
+    pub fn read_responses(&mut self, node: &mut Node, now: Time) {
+        let Some((_, _, stream)) = self.connection else {
             return;
         };
         catch_up(node);
@@ -124,6 +125,7 @@ impl Session {
             }
             return;
         }
+
         let id = response.watch_id;
         let watcher = &mut self.watchers[id as usize - 1];
         if response.created {
@@ -140,10 +142,10 @@ impl Session {
         } else if response.events.is_empty() {
             watcher.progress(now, revision);
         } else {
-            let events = response.events.into_iter().map(wire::of_watched);
-            watcher.part.extend(events);
+            let events = response.events.into_iter().map(wire::from_event);
+            watcher.fragments.extend(events);
             if !response.fragment {
-                let events = std::mem::take(&mut watcher.part);
+                let events = std::mem::take(&mut watcher.fragments);
                 watcher.next = events.last().map_or(0, |last| last.kv.mod_revision) + 1;
                 watcher.report(now, revision, WatchReport::Events(events));
             }
@@ -151,8 +153,8 @@ impl Session {
     }
 
     /// Requests a progress notification for the whole stream.
-    pub fn ask_progress(&self, node: &mut Node) {
-        if let Some((_, _, stream)) = self.at {
+    pub fn request_progress(&self, node: &mut Node) {
+        if let Some((_, _, stream)) = self.connection {
             node.hub.request_progress(stream);
         }
     }

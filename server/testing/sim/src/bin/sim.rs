@@ -26,7 +26,14 @@ struct Runs {
     settings: Settings,
     next: AtomicU64,
     failed: AtomicBool,
-    sum: Mutex<(Report, u64)>,
+    totals: Mutex<Totals>,
+}
+
+/// The sums over all finished worlds.
+#[derive(Default)]
+struct Totals {
+    report: Report,
+    cpu_nanos: u64,
 }
 
 fn main() -> ExitCode {
@@ -37,7 +44,8 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let began = Instant::now();
+
+    let started = Instant::now();
     let threads = thread::available_parallelism().map_or(1, usize::from);
     println!(
         "{} worlds from seed {} on {threads} threads",
@@ -48,14 +56,16 @@ fn main() -> ExitCode {
             scope.spawn(|| runs.run_seeds());
         }
     });
-    let (sum, cpu) = &*runs.sum.lock().unwrap_or_else(PoisonError::into_inner);
-    println!("{sum}");
-    let cpu = *cpu as f64 / 1e9;
+
+    let totals = runs.totals.lock().unwrap_or_else(PoisonError::into_inner);
+    println!("{}", totals.report);
+    let cpu = totals.cpu_nanos as f64 / 1e9;
     println!(
         "{:.0} s, {cpu:.0} s of CPU: {:.0} cluster-seconds for each",
-        began.elapsed().as_secs_f64(),
-        sum.seconds as f64 / cpu.max(0.001)
+        started.elapsed().as_secs_f64(),
+        totals.report.seconds as f64 / cpu.max(0.001)
     );
+
     if runs.failed.load(Ordering::Relaxed) {
         ExitCode::FAILURE
     } else {
@@ -72,7 +82,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Runs, String> {
         settings: Settings::default(),
         next: AtomicU64::new(0),
         failed: AtomicBool::new(false),
-        sum: Mutex::default(),
+        totals: Mutex::default(),
     };
     while let Some(flag) = args.next() {
         let value = args.next().ok_or(format!("{flag} needs a number"))?;
@@ -104,13 +114,14 @@ impl Runs {
                 println!("seed {seed} failed; to see it again: make sim SEED={seed}");
                 break;
             };
+
             let now = cpu_time();
-            let mut sum = self.sum.lock().unwrap_or_else(PoisonError::into_inner);
-            sum.0.add(&report);
-            sum.1 += now - last_cpu_time;
+            let mut totals = self.totals.lock().unwrap_or_else(PoisonError::into_inner);
+            totals.report.add(&report);
+            totals.cpu_nanos += now - last_cpu_time;
             last_cpu_time = now;
             if (nth + 1).is_multiple_of(REPORT_EVERY) {
-                println!("{} worlds, {} events", nth + 1, sum.0.events);
+                println!("{} worlds, {} events", nth + 1, totals.report.events);
             }
         }
     }

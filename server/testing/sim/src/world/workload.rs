@@ -1,0 +1,206 @@
+//! The clients' events: requests, responses, timeouts, lease renewals and watch streams.
+
+use checker::{Operation, Outcome, Request};
+use rand::Rng;
+
+use super::{Event, MICRO, MILLI, SECOND, Time, World};
+use crate::{
+    clients, convert,
+    node::{Reader, Waiter},
+};
+
+/// The request timeout of clients.
+const REQUEST_TIMEOUT: Time = SECOND;
+
+impl World {
+    /// A client begins an operation, with any member that serves.
+    pub(super) fn begin_operation(&mut self, client: u64) {
+        if self.is_recovering {
+            return;
+        }
+        let serving = self.serving_members();
+        if serving.is_empty() {
+            let delay = self.rng.random_range(50 * MILLI..200 * MILLI);
+            self.schedule_after(delay, Event::BeginOperation(client));
+            return;
+        }
+        let member = serving[self.rng.random_range(0..serving.len())];
+        self.send_request(client, member);
+    }
+
+    pub(super) fn send_request(&mut self, client: u64, member: u64) {
+        let request = self.clients.random_request(&mut self.rng);
+        let operation = self.clients.operations.len();
+        self.clients.operations.push(Operation {
+            client,
+            member,
+            request,
+            start: self.now,
+            end: None,
+            outcome: Outcome::Unknown,
+        });
+        let delay = self.client_latency();
+        self.schedule_after(delay, Event::ClientRequest { member, operation });
+        self.schedule_after(REQUEST_TIMEOUT, Event::RequestTimeout(operation));
+    }
+
+    fn client_latency(&mut self) -> Time {
+        self.rng.random_range(50 * MICRO..2 * MILLI)
+    }
+
+    /// Members that clients may use. Learners are excluded, because they serve few requests.
+    pub(crate) fn serving_members(&self) -> Vec<u64> {
+        self.hosts
+            .iter()
+            .filter_map(|(id, host)| {
+                let node = host.node.as_deref()?;
+                let members = &node.machine.published().members;
+                let is_voter = members.get(*id).is_some_and(|member| !member.is_learner);
+                (node.serving && is_voter).then_some(*id)
+            })
+            .collect()
+    }
+
+    pub(super) fn handle_request(&mut self, member: u64, operation: usize) {
+        let clock = self.hosts.get(&member).map(|_| self.clock(member));
+        let paused_until = self.hosts.get(&member).map_or(0, |host| host.paused_until);
+        if paused_until > self.now {
+            let delay = paused_until - self.now;
+            self.schedule_after(delay, Event::ClientRequest { member, operation });
+            return;
+        }
+
+        let request = self.clients.operations[operation].request.clone();
+        let node = self.node(member).filter(|node| node.serving);
+        let (Some(node), Some(clock)) = (node, clock) else {
+            // The connection is refused.
+            return self.send_response(operation, Outcome::Refused(checker::Refusal::Other));
+        };
+
+        if let Request::Range {
+            serializable: true, ..
+        } = request
+        {
+            let outcome = clients::read(node, &request);
+            return self.send_response(operation, outcome);
+        }
+        if clients::is_read_only(&request) {
+            node.read(Reader::Client(operation))
+        } else {
+            node.propose(
+                convert::to_entry(&request),
+                Waiter::Client(operation),
+                clock,
+            )
+        }
+        self.run_raft_thread(member);
+    }
+
+    pub(super) fn send_response(&mut self, operation: usize, outcome: Outcome) {
+        let delay = self.client_latency();
+        self.schedule_after(delay, Event::ClientResponse(operation, Box::new(outcome)));
+    }
+
+    pub(super) fn handle_response(&mut self, operation: usize, outcome: Outcome) {
+        let recorded = &mut self.clients.operations[operation];
+        if recorded.end.is_some() {
+            // The client has timed out.
+            return;
+        }
+        recorded.end = Some(self.now);
+        let client = recorded.client;
+        if let Outcome::Done(response) = &outcome {
+            self.report.answered += 1;
+            self.clients.record_response(response);
+        }
+        self.clients.operations[operation].outcome = outcome;
+        self.schedule_next_operation(client);
+    }
+
+    pub(super) fn time_out(&mut self, operation: usize) {
+        let recorded = &mut self.clients.operations[operation];
+        if recorded.end.is_none() {
+            recorded.end = Some(self.now);
+            let client = recorded.client;
+            self.schedule_next_operation(client);
+        }
+    }
+
+    fn schedule_next_operation(&mut self, client: u64) {
+        let delay = self.rng.random_range(20 * MILLI..400 * MILLI);
+        self.schedule_after(delay, Event::BeginOperation(client));
+    }
+
+    /// The holder of a lease renews it at the leader that some member reports, sometimes too late.
+    pub(super) fn renew(&mut self, lease: i64) {
+        if self.is_recovering {
+            return;
+        }
+        let delay = self.rng.random_range(200 * MILLI..4 * SECOND);
+        self.schedule_after(delay, Event::RenewLease(lease));
+        let serving = self.serving_members();
+        if serving.is_empty() {
+            return;
+        }
+        let contacted = serving[self.rng.random_range(0..serving.len())];
+        let leader = self.node(contacted).unwrap().driver.status().leader;
+        let Some(host) = self
+            .hosts
+            .get(&leader)
+            .filter(|host| host.paused_until <= self.now)
+        else {
+            return;
+        };
+        if host.node.is_some() {
+            let clock = self.clock(leader);
+            let node = self.node(leader).unwrap();
+            node.read(Reader::LeaseRenewal(lease, clock));
+            self.run_raft_thread(leader);
+        }
+    }
+
+    /// A client polls its watch stream: it opens the stream, reads responses, or moves to another member.
+    pub(super) fn poll_watch(&mut self, session: usize) {
+        let delay = match self.rng.random_range(0..10) {
+            0 => self.rng.random_range(0..3 * SECOND),
+            _ => self.rng.random_range(0..200 * MILLI),
+        };
+        self.schedule_after(delay, Event::PollWatch(session));
+
+        let serving = self.serving_members();
+        let random_member = if serving.is_empty() {
+            None
+        } else {
+            Some(serving[self.rng.random_range(0..serving.len())])
+        };
+        let should_reconnect = self.rng.random_bool(0.02);
+        let requests_progress = self.rng.random_bool(0.1);
+
+        let now = self.now;
+        let session = &mut self.sessions[session];
+        let Some((id, incarnation)) = session.member() else {
+            if let Some(id) = random_member {
+                let node = self.hosts.get_mut(&id).unwrap().node.as_deref_mut();
+                session.open(node.unwrap());
+            }
+            return;
+        };
+
+        let host = self.hosts.get_mut(&id);
+        if host.as_ref().is_some_and(|host| host.paused_until > now) {
+            return;
+        }
+        let node = host.and_then(|host| host.node.as_deref_mut());
+        let Some(node) = node.filter(|node| node.incarnation == incarnation) else {
+            return session.close(None, now);
+        };
+
+        session.read_responses(node, now);
+        if requests_progress {
+            session.request_progress(node);
+        }
+        if should_reconnect && !self.is_recovering {
+            session.close(Some(node), now);
+        }
+    }
+}
