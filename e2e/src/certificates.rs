@@ -31,15 +31,15 @@ pub struct Issue {
     /// Whether it is valid for client authentication.
     pub for_clients: bool,
     /// How it differs from a normal certificate.
-    pub make: Make,
+    pub variant: Variant,
 }
 
 /// How a certificate differs from a normal one. Go accepts all of these.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Make {
+pub enum Variant {
     /// A normal certificate.
     #[default]
-    Usual,
+    Normal,
     /// Version 1, without host names and usages: what a bare `openssl x509 -req` makes.
     Version1,
     /// Marked as a CA.
@@ -56,7 +56,7 @@ impl Default for Issue {
             serial: 1,
             until: 2100,
             for_clients: true,
-            make: Make::Usual,
+            variant: Variant::Normal,
         }
     }
 }
@@ -108,20 +108,23 @@ impl Authority {
                 .extended_key_usages
                 .push(ExtendedKeyUsagePurpose::ClientAuth);
         }
-        match issue.make {
-            Make::Usual | Make::Version1 => {}
-            Make::Ca => params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained),
-            Make::LongSerial => {
+
+        match issue.variant {
+            Variant::Normal | Variant::Version1 => {}
+            Variant::Ca => params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained),
+            Variant::LongSerial => {
                 let long = [&issue.serial.to_be_bytes()[..], &[7; 24]].concat();
                 params.serial_number = Some(SerialNumber::from(long));
             }
         }
+
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.0).unwrap();
-        let certificate = match issue.make {
-            Make::Version1 => pem(&forge::version_1(certificate.der(), self.0.key())),
+        let certificate = match issue.variant {
+            Variant::Version1 => pem(&forge::version_1(certificate.der(), self.0.key())),
             _ => certificate.pem(),
         };
+
         let files = KeyFiles {
             certificate: folder.join(format!("{file}.crt")),
             key: folder.join(format!("{file}.key")),
@@ -139,6 +142,7 @@ impl Authority {
             reason_code: None,
             invalidity_date: None,
         });
+
         let list = CertificateRevocationListParams {
             this_update: date_time_ymd(2024, 1, 1),
             next_update: date_time_ymd(2100, 1, 1),
@@ -159,7 +163,7 @@ pub fn pem(certificate: &[u8]) -> String {
 
 /// Replaces a file atomically, by a rename, so that readers never see a partial file.
 pub fn replace(path: &Path, content: &[u8]) {
-    let beside = path.with_extension("new");
-    fs::write(&beside, content).unwrap();
-    fs::rename(&beside, path).unwrap();
+    let temporary = path.with_extension("new");
+    fs::write(&temporary, content).unwrap();
+    fs::rename(&temporary, path).unwrap();
 }

@@ -22,13 +22,15 @@ use crate::{Kind, Member, Server, process::page};
 
 /// Timeout for any operation on a busy machine.
 pub const LIMIT: Duration = Duration::from_secs(60);
-const CONNECT: Duration = Duration::from_secs(2);
-const CALL: Duration = Duration::from_secs(8);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The endpoint of a server, with timeouts for connections and calls.
 pub fn endpoint(url: &str) -> Endpoint {
     let endpoint = Endpoint::from_shared(url.to_owned()).unwrap();
-    endpoint.connect_timeout(CONNECT).timeout(CALL)
+    endpoint
+        .connect_timeout(CONNECT_TIMEOUT)
+        .timeout(CALL_TIMEOUT)
 }
 
 /// A channel that connects on first use.
@@ -44,7 +46,7 @@ pub async fn eventually<T, E: std::fmt::Debug>(
     let began = Instant::now();
     loop {
         match call().await {
-            Ok(answer) => return answer,
+            Ok(response) => return response,
             Err(error) => assert!(began.elapsed() < LIMIT, "{what}: {error:?}"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -62,24 +64,25 @@ pub async fn range_stream(
     client: &mut KvClient<Channel>,
     request: RangeRequest,
 ) -> Result<RangeResponse, Status> {
-    let mut pieces = client.range_stream(request).await?.into_inner();
+    let mut chunks = client.range_stream(request).await?.into_inner();
     let mut kvs = Vec::new();
     let mut last: Option<RangeResponse> = None;
-    while let Some(piece) = pieces.message().await? {
+    while let Some(chunk) = chunks.message().await? {
         assert!(
             last.is_none(),
             "a piece came behind the one with the header"
         );
-        let mut piece = piece.range_response.unwrap();
-        kvs.append(&mut piece.kvs);
-        match piece.header {
-            Some(_) => last = Some(piece),
+        let mut chunk = chunk.range_response.unwrap();
+        kvs.append(&mut chunk.kvs);
+        match chunk.header {
+            Some(_) => last = Some(chunk),
             None => assert!(
-                piece.count == 0 && !piece.more,
+                chunk.count == 0 && !chunk.more,
                 "only the last piece says it"
             ),
         }
     }
+
     let last = last.expect("a piece with a header");
     Ok(RangeResponse { kvs, ..last })
 }
@@ -97,7 +100,7 @@ pub async fn put(url: &str, key: &str, value: &str) {
 
 /// Sends three compressed requests: a valid one, one that is too large after decompression, and one with an unknown
 /// encoding. Returns the errors of the last two.
-pub async fn compressed(url: &str) -> Vec<String> {
+pub async fn send_compressed_puts(url: &str) -> Vec<String> {
     let put = |length| PutRequest {
         key: "compressed".into(),
         value: vec![b'v'; length].into(),
@@ -109,11 +112,12 @@ pub async fn compressed(url: &str) -> Vec<String> {
     kv.put(put(1 << 20)).await.unwrap();
     let found = get(url, "compressed", false).await.unwrap();
     assert_eq!(found.len(), 1 << 20);
+
     let mut unknown = Request::new(put(1));
     let snappy = MetadataValue::from_static("snappy");
     unknown.metadata_mut().insert("grpc-encoding", snappy);
-    let refused = [kv.put(put(16 << 20)).await, plain.put(unknown).await];
-    let refused = refused.map(|answer| answer.unwrap_err());
+    let refused = [kv.put(put(16 << 20)).await, plain.put(unknown).await]
+        .map(|response| response.unwrap_err());
     refused
         .map(|status| format!("{:?} {}", status.code(), status.message()))
         .into()
@@ -139,9 +143,11 @@ pub async fn get(url: &str, key: &str, serializable: bool) -> Option<String> {
 pub async fn renew(channel: Channel, id: i64) -> Result<i64, Status> {
     let once = tokio_stream::once(LeaseKeepAliveRequest { id });
     let mut client = LeaseClient::new(channel);
-    let mut answers = client.lease_keep_alive(once).await?.into_inner();
-    let answer = answers.message().await?;
-    Ok(answer.ok_or_else(|| Status::unavailable("no answer"))?.ttl)
+    let mut responses = client.lease_keep_alive(once).await?.into_inner();
+    let response = responses.message().await?;
+    Ok(response
+        .ok_or_else(|| Status::unavailable("no answer"))?
+        .ttl)
 }
 
 /// The status of a member.
@@ -153,31 +159,34 @@ pub async fn status(url: &str) -> StatusResponse {
 
 /// Waits until all members have the same hash at the same revision. It writes nothing, and compactions may run
 /// meanwhile.
-pub async fn agree(urls: &[&str]) {
+pub async fn wait_for_equal_hashes(urls: &[&str]) {
     let mut kv = KvClient::new(channel(urls[0]));
-    let one = RangeRequest {
+    let any_key = RangeRequest {
         key: "none".into(),
         ..RangeRequest::default()
     };
+
     let began = Instant::now();
     loop {
-        let read = eventually("read", async || kv.range(one.clone()).await).await;
+        let read = eventually("read", async || kv.range(any_key.clone()).await).await;
         let revision = read.into_inner().header.unwrap().revision;
         let mut hashes = Vec::new();
         for url in urls {
             let mut client = MaintenanceClient::new(channel(url));
             let request = HashKvRequest { revision };
-            let hash = eventually("hash", async || client.hash_kv(request).await).await;
-            let hash = hash.into_inner();
+            let hash = eventually("hash", async || client.hash_kv(request).await)
+                .await
+                .into_inner();
             hashes.push((hash.compact_revision, hash.hash, url.to_owned()));
         }
+
         // The hash leaves out compacted revisions, so hashes are comparable only at the same compact revision.
         if hashes
             .iter()
             .all(|(compacted, ..)| *compacted == hashes[0].0)
         {
-            let same = hashes.iter().all(|(_, hash, _)| *hash == hashes[0].1);
-            assert!(same, "at {revision}: {hashes:x?}");
+            let are_equal = hashes.iter().all(|(_, hash, _)| *hash == hashes[0].1);
+            assert!(are_equal, "at {revision}: {hashes:x?}");
             return;
         }
         assert!(began.elapsed() < LIMIT, "at {revision}: {hashes:x?}");
@@ -208,7 +217,7 @@ pub async fn leader(url: &str) -> u64 {
 }
 
 /// Flags that make either server truncate its log early.
-pub fn short(kind: Kind) -> Vec<String> {
+pub fn short_log_flags(kind: Kind) -> Vec<String> {
     let flags = match kind {
         Kind::Cairn | Kind::CairnBefore(_) => [
             "--cairn-wal-segment-bytes=65536",
@@ -223,7 +232,12 @@ pub fn short(kind: Kind) -> Vec<String> {
 }
 
 /// Adds a learner at `url`, starts it and makes it a voter.
-pub async fn grow(url: &str, member: &Member, cluster: &[&Member], folder: &Path) -> (u64, Server) {
+pub async fn add_voter(
+    url: &str,
+    member: &Member,
+    cluster: &[&Member],
+    folder: &Path,
+) -> (u64, Server) {
     let mut client = ClusterClient::new(channel(url));
     let add = MemberAddRequest {
         peer_ur_ls: vec![member.peer_url().to_owned()],
@@ -231,8 +245,9 @@ pub async fn grow(url: &str, member: &Member, cluster: &[&Member], folder: &Path
     };
     let added = eventually("add", async || client.member_add(add.clone()).await).await;
     let id = added.into_inner().member.unwrap().id;
+
     // The new member exits if the first peer that it asks for the member list does not list it yet.
-    let others = cluster.iter().filter(|one| one.name() != member.name());
+    let others = cluster.iter().filter(|other| other.name() != member.name());
     for other in others {
         let (_, port) = other.peer_url().rsplit_once(':').unwrap();
         let port = port.parse().unwrap();
@@ -242,6 +257,7 @@ pub async fn grow(url: &str, member: &Member, cluster: &[&Member], folder: &Path
         })
         .await;
     }
+
     let mut server = member.launch(folder, cluster, "existing");
     server.wait_ready();
     let promote = MemberPromoteRequest { id };
@@ -250,15 +266,15 @@ pub async fn grow(url: &str, member: &Member, cluster: &[&Member], folder: &Path
 }
 
 /// Removes a member.
-pub async fn shrink(url: &str, id: u64) {
+pub async fn remove_member(url: &str, id: u64) {
     let mut client = ClusterClient::new(channel(url));
     let remove = MemberRemoveRequest { id };
     eventually("remove", async || client.member_remove(remove).await).await;
 }
 
 /// Transfers leadership to a member.
-pub async fn lead(url: &str, id: u64) {
-    let to = MoveLeaderRequest { target_id: id };
+pub async fn transfer_leadership(url: &str, id: u64) {
+    let request = MoveLeaderRequest { target_id: id };
     let mut maintenance = MaintenanceClient::new(channel(url));
-    eventually("move", async || maintenance.move_leader(to).await).await;
+    eventually("move", async || maintenance.move_leader(request).await).await;
 }

@@ -33,10 +33,10 @@ impl LogsService for Collector {
         request: Request<ExportLogsServiceRequest>,
     ) -> Result<Response<ExportLogsServiceResponse>, Status> {
         let resources = request.into_inner().resource_logs.into_iter();
-        let scopes = resources.flat_map(|of| of.scope_logs);
+        let scopes = resources.flat_map(|resource| resource.scope_logs);
         self.logs
             .lock()
-            .extend(scopes.flat_map(|of| of.log_records));
+            .extend(scopes.flat_map(|scope| scope.log_records));
         Ok(Response::new(ExportLogsServiceResponse::default()))
     }
 }
@@ -79,7 +79,7 @@ impl Collector {
     }
 
     /// The spans received so far.
-    pub fn seen(&self) -> Vec<ResourceSpans> {
+    pub fn spans(&self) -> Vec<ResourceSpans> {
         self.spans.lock().clone()
     }
 

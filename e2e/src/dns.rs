@@ -54,25 +54,29 @@ impl NameServer {
                 Err(error) => panic!("{address}: {error}"),
             }
         };
+
         socket.set_read_timeout(Some(POLL_INTERVAL)).unwrap();
         let folder = tempfile::tempdir().unwrap();
         let conf = format!("nameserver {address}\noptions timeout:2 attempts:2\n");
         fs::write(folder.path().join("resolv.conf"), conf).unwrap();
+
         let records = Arc::<Mutex<Vec<Record>>>::default();
         let stop = Arc::<AtomicBool>::default();
-        let (known, ends) = (Arc::clone(&records), Arc::clone(&stop));
+        let known_records = Arc::clone(&records);
+        let should_stop = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
-            let mut question = [0; MAX_QUERY_BYTES];
-            while !ends.load(Ordering::Acquire) {
-                let Ok((n, from)) = socket.recv_from(&mut question) else {
+            let mut packet = [0; MAX_QUERY_BYTES];
+            while !should_stop.load(Ordering::Acquire) {
+                let Ok((n, from)) = socket.recv_from(&mut packet) else {
                     continue;
                 };
-                if let Some(response) = answer(&question[..n], &known.lock()) {
+                if let Some(response) = respond(&packet[..n], &known_records.lock()) {
                     // The client may have gone.
                     let _ = socket.send_to(&response, from);
                 }
             }
         });
+
         Self {
             address,
             folder,
@@ -126,19 +130,21 @@ impl Drop for NameServer {
     }
 }
 
-fn answer(question: &[u8], records: &[Record]) -> Option<Vec<u8>> {
-    let asked = Message::from_vec(question).ok()?;
-    let query = asked.queries.first()?.clone();
-    let same = |record: &&Record| record.name.to_lowercase() == query.name().to_lowercase();
-    let mut response = Message::response(asked.metadata.id, OpCode::Query);
+fn respond(packet: &[u8], records: &[Record]) -> Option<Vec<u8>> {
+    let request = Message::from_vec(packet).ok()?;
+    let query = request.queries.first()?.clone();
+    let has_name = |record: &&Record| record.name.to_lowercase() == query.name().to_lowercase();
+
+    let mut response = Message::response(request.metadata.id, OpCode::Query);
     response.metadata.authoritative = true;
-    response.metadata.recursion_desired = asked.metadata.recursion_desired;
+    response.metadata.recursion_desired = request.metadata.recursion_desired;
     response.metadata.recursion_available = true;
-    if !records.iter().any(|record| same(&record)) {
+    if !records.iter().any(|record| has_name(&record)) {
         response.metadata.response_code = ResponseCode::NXDomain;
     }
-    let wanted = |record: &&Record| record.record_type() == query.query_type();
-    let found = records.iter().filter(same).filter(wanted);
+
+    let has_type = |record: &&Record| record.record_type() == query.query_type();
+    let found = records.iter().filter(has_name).filter(has_type);
     response.add_answers(found.map(|record| {
         let mut record = record.clone();
         // Some resolvers check that the response has the name in the letter case of their query.

@@ -11,9 +11,9 @@ use std::{
 use serde_json::Value;
 
 /// Timeout for one command on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Fields that differ between any two runs: sizes, raft counters and times.
-const LOOSE: &[&str] = &[
+const VARYING_FIELDS: &[&str] = &[
     "dbSize",
     "dbSizeInUse",
     "raftIndex",
@@ -111,9 +111,10 @@ impl Etcdctl {
         // A command that does not read its input may have closed it.
         let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
         let output = child.wait_with_output().unwrap();
+
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let errors = text(&output.stderr);
-        let errors = errors.lines().filter(|line| !line.starts_with('{'));
+        let stderr = text(&output.stderr);
+        let errors = stderr.lines().filter(|line| !line.starts_with('{'));
         Outcome {
             code: output.status.code().unwrap_or(-1),
             output: text(&output.stdout),
@@ -145,10 +146,12 @@ impl Etcdctl {
             .stderr(errors)
             .spawn()
             .unwrap();
+
         // Standard input stays open until this is dropped.
         let mut stdin = child.stdin.take().unwrap();
         // A command that does not read its input may have closed it.
         let _ = stdin.write_all(input.as_bytes());
+
         let began = Instant::now();
         let read = || {
             let mut text = String::new();
@@ -158,12 +161,13 @@ impl Etcdctl {
                 .unwrap();
             text
         };
-        while read().lines().count() < lines && began.elapsed() < LIMIT {
+        while read().lines().count() < lines && began.elapsed() < COMMAND_TIMEOUT {
             if child.try_wait().unwrap().is_some() {
                 break;
             }
             std::thread::sleep(Duration::from_millis(20));
         }
+
         // It may have exited already, which its output shows.
         let _ = child.kill();
         let _ = child.wait();
@@ -194,7 +198,7 @@ fn mask_json(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields {
-                if LOOSE.contains(&name.as_str()) {
+                if VARYING_FIELDS.contains(&name.as_str()) {
                     *value = Value::from("~");
                 } else {
                     mask_json(value)
@@ -206,11 +210,11 @@ fn mask_json(value: &mut Value) {
     }
 }
 
-/// Masks IDs, and the values of [`LOOSE`] fields as `-w fields` prints them.
+/// Masks IDs, and the values of [`VARYING_FIELDS`] fields as `-w fields` prints them.
 fn mask_text(text: &str) -> String {
     let lines = text.lines().map(|line| {
-        let loose = |name: &&&str| line.starts_with(&format!("\"{name}\" :"));
-        match LOOSE.iter().find(loose) {
+        let is_varying = |name: &&&str| line.starts_with(&format!("\"{name}\" :"));
+        match VARYING_FIELDS.iter().find(is_varying) {
             Some(name) => format!("\"{name}\" : ~"),
             None => mask_ids(line),
         }
@@ -221,31 +225,32 @@ fn mask_text(text: &str) -> String {
 fn mask_ids(line: &str) -> String {
     let mut masked = String::new();
     let mut word = String::new();
-    let end = |word: &mut String, masked: &mut String| {
-        let id = word.len() >= ID_DIGITS && word.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let finish_word = |word: &mut String, masked: &mut String| {
+        let is_id = word.len() >= ID_DIGITS && word.bytes().all(|byte| byte.is_ascii_hexdigit());
         // Times, as "2.1ms" or "160.9µs".
         let digits = word.trim_end_matches(|c: char| c.is_alphabetic());
-        let time = word.len() > digits.len()
+        let is_time = word.len() > digits.len()
             && digits.parse::<f64>().is_ok()
             && ["s", "ms", "µs", "ns"].contains(&&word[digits.len()..]);
-        match (id, time) {
+        match (is_id, is_time) {
             (true, _) => masked.push_str("ID"),
             (_, true) => masked.push_str("TIME"),
             _ => masked.push_str(word),
         }
         word.clear();
     };
+
     for c in line.chars() {
         if c.is_alphanumeric() || c == '.' {
             word.push(c);
             continue;
         }
-        end(&mut word, &mut masked);
+        finish_word(&mut word, &mut masked);
         // Go's protobuf text format randomly separates words by one or two spaces.
         if !(c == ' ' && masked.ends_with(' ')) {
             masked.push(c);
         }
     }
-    end(&mut word, &mut masked);
+    finish_word(&mut word, &mut masked);
     masked
 }

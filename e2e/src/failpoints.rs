@@ -10,9 +10,9 @@ use std::{
 use crate::server::{free_port, target_folder};
 
 /// Timeout for a response on a busy machine.
-const LIMIT: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// What the server prints before a failpoint kills it.
-const DYING: &str = "failpoint panic: ";
+const PANIC_PREFIX: &str = "failpoint panic: ";
 
 /// The server binary whose failpoints can be enabled.
 pub fn program() -> PathBuf {
@@ -50,7 +50,7 @@ impl Failpoints {
 
     /// The names of all failpoints.
     pub fn names(&self) -> Vec<String> {
-        let (_, list) = self.ask("GET", "", "").unwrap();
+        let (_, list) = self.request("GET", "", "").unwrap();
         let names = list.lines().filter_map(|line| line.split_once('='));
         names.map(|(name, _)| name.to_owned()).collect()
     }
@@ -59,8 +59,8 @@ impl Failpoints {
     ///
     /// # Panics
     /// If the server rejects the name or the terms.
-    pub fn tell(&self, name: &str, terms: &str) -> bool {
-        match self.ask("PUT", name, terms) {
+    pub fn enable(&self, name: &str, terms: &str) -> bool {
+        match self.request("PUT", name, terms) {
             Some((code, text)) => {
                 assert_eq!(code, 204, "{name}={terms}: {text}");
                 true
@@ -70,24 +70,25 @@ impl Failpoints {
     }
 
     /// Disables a failpoint. Returns whether it was enabled.
-    pub fn forget(&self, name: &str) -> bool {
-        matches!(self.ask("DELETE", name, ""), Some((204, _)))
+    pub fn disable(&self, name: &str) -> bool {
+        matches!(self.request("DELETE", name, ""), Some((204, _)))
     }
 
     /// Sends one request. Returns the status code and body, or `None` if there is no response.
-    pub fn ask(&self, method: &str, name: &str, body: &str) -> Option<(u16, String)> {
+    pub fn request(&self, method: &str, name: &str, body: &str) -> Option<(u16, String)> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
-        stream.set_read_timeout(Some(LIMIT)).ok()?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).ok()?;
         let length = body.len();
         write!(
             stream,
             "{method} /{name} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}"
         )
         .ok()?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).ok()?;
-        let answer = String::from_utf8_lossy(&answer);
-        let (head, body) = answer.split_once("\r\n\r\n")?;
+
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).ok()?;
+        let response = String::from_utf8_lossy(&response);
+        let (head, body) = response.split_once("\r\n\r\n")?;
         let code = head.split(' ').nth(1)?.parse().ok()?;
         Some((code, body.to_owned()))
     }
@@ -95,5 +96,7 @@ impl Failpoints {
 
 /// Finds the failpoint that killed a server in its log.
 pub fn died_at(log: &str) -> Option<&str> {
-    log.lines().rev().find_map(|line| line.strip_prefix(DYING))
+    log.lines()
+        .rev()
+        .find_map(|line| line.strip_prefix(PANIC_PREFIX))
 }

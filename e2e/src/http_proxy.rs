@@ -16,7 +16,7 @@ const AUTHORIZATION: &str = "proxy-authorization: Basic YW5uOnBAc3M=";
 /// Opens tunnels and forwards requests, always to a port of 127.0.0.1. It stops accepting when it is dropped.
 pub struct HttpProxy {
     address: SocketAddr,
-    seen: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl HttpProxy {
@@ -29,13 +29,13 @@ impl HttpProxy {
         listener.set_nonblocking(true).unwrap();
         let proxy = Self {
             address: listener.local_addr().unwrap(),
-            seen: Arc::default(),
+            requests: Arc::default(),
         };
-        let seen = Arc::downgrade(&proxy.seen);
+        let requests = Arc::downgrade(&proxy.requests);
         thread::spawn(move || {
-            while let Some(seen) = seen.upgrade() {
+            while let Some(requests) = requests.upgrade() {
                 match listener.accept() {
-                    Ok((client, _)) => drop(thread::spawn(move || serve(client, &seen))),
+                    Ok((client, _)) => drop(thread::spawn(move || serve(client, &requests))),
                     Err(_) => thread::sleep(Duration::from_millis(5)),
                 }
             }
@@ -50,23 +50,24 @@ impl HttpProxy {
 
     /// Removes and returns the method and target of each request that was passed on.
     pub fn take(&self) -> Vec<String> {
-        std::mem::take(&mut self.seen.lock())
+        std::mem::take(&mut self.requests.lock())
     }
 }
 
-fn serve(mut client: TcpStream, seen: &Mutex<Vec<String>>) -> io::Result<()> {
+fn serve(mut client: TcpStream, requests: &Mutex<Vec<String>>) -> io::Result<()> {
     let mut reader = BufReader::new(client.try_clone()?);
     let lines = reader.by_ref().lines().map_while(Result::ok);
     let mut head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
     let is_authorization = |line: &String| line.eq_ignore_ascii_case(AUTHORIZATION);
-    let Some(at) = head.iter().position(is_authorization) else {
+    let Some(index) = head.iter().position(is_authorization) else {
         return client.write_all(b"HTTP/1.1 407 X\r\ncontent-length: 0\r\n\r\n");
     };
-    head.remove(at);
+    head.remove(index);
 
     let words: Vec<&str> = head[0].split(' ').collect();
-    let (method, target) = (words[0], words[1]);
-    seen.lock().push(format!("{method} {target}"));
+    let method = words[0];
+    let target = words[1];
+    requests.lock().push(format!("{method} {target}"));
     let target = target.trim_start_matches("http://");
     let (authority, path) = target.split_at(target.find('/').unwrap_or(target.len()));
     let port: u16 = authority.rsplit_once(':').unwrap().1.parse().unwrap();

@@ -7,7 +7,7 @@
 //! - [`suite::Suite`] runs etcd's own tests, and [`etcd_metrics`] lists its metrics.
 //! - [`Collector`] receives traces, and [`pages`] extracts commands from the docs.
 //!
-//! Only tests may depend on this crate. Start reading in `tests/direction.rs`, then `tests/differential.rs`. The Go
+//! Only tests may depend on this crate. Start reading in `tests/project/direction.rs`, then `tests/api/differential.rs`. The Go
 //! helpers are in `waltool/`, `bolttool/`, `certtool/` and `prototool/`. `go.mod` pins etcd and its tools, `k8s/go.mod`
 //! Kubernetes and helm, `suite/go.mod` etcd's tests, and `s3/go.mod` an S3 server.
 
@@ -34,9 +34,10 @@ pub mod previous;
 pub mod process;
 mod server;
 pub mod suite;
+mod tools;
 mod volume;
 
-pub use certificates::{Authority, Issue, KeyFiles, Make, pem, replace};
+pub use certificates::{Authority, Issue, KeyFiles, Variant, pem, replace};
 pub use clock::Clock;
 pub use collector::Collector;
 pub use dns::NameServer;
@@ -44,9 +45,8 @@ pub use etcdctl::Etcdctl;
 pub use helm::{Helm, HelmOutput, root};
 pub use http_proxy::HttpProxy;
 pub use process::Process;
-pub use server::{
-    Kind, Member, Server, etcd_file, free_port, program, programs, target_folder, tool,
-};
+pub use server::{Kind, Member, Server, free_port, program, programs, target_folder};
+pub use tools::{etcd_file, tool};
 pub use volume::Volume;
 
 /// Reads a numeric test setting, such as `CAIRN_SEED`, from the environment.

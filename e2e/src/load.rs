@@ -1,5 +1,5 @@
 //! A load that records its history: readers, writers, watchers and lease holders. They use gRPC on members that join,
-//! leave, restart and hang. At the end the crate `history` checks all responses.
+//! leave, restart and hang. At the end the crate `checker` checks all responses.
 //!
 //! Start reading at [`Load::start`] and [`Load::finish`]. A test that changes the cluster must update the [`Targets`].
 
@@ -32,12 +32,12 @@ use crate::{
 };
 
 /// How long a call may take before its outcome counts as unknown.
-const CALL: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of witnesses, which watch all keys. Their combined events are the reference history, so each picks its
 /// own member.
 const WITNESSES: usize = 2;
 /// Revisions that stay readable behind what the slowest witness has seen.
-const KEPT: i64 = 200;
+const RETAINED_REVISIONS: i64 = 200;
 
 /// The settings of a load.
 #[derive(Clone, Copy, Debug)]
@@ -53,9 +53,9 @@ pub struct Options {
     /// Maximum size of a value in bytes, not counting its unique prefix.
     pub value_bytes: usize,
     /// Maximum pause of a client between two requests.
-    pub rest: Duration,
+    pub max_pause: Duration,
     /// Whether the load also compacts the history and defragments members.
-    pub keeps_house: bool,
+    pub runs_maintenance: bool,
     /// The seed of all random choices.
     pub seed: u64,
 }
@@ -68,8 +68,8 @@ impl Default for Options {
             holders: 2,
             keys: 16,
             value_bytes: 200,
-            rest: Duration::from_millis(20),
-            keeps_house: true,
+            max_pause: Duration::from_millis(20),
+            runs_maintenance: true,
             seed: 1,
         }
     }
@@ -81,7 +81,7 @@ struct Target {
     name: String,
     /// Whether it is a real etcd, of any version.
     is_etcd: bool,
-    life: u64,
+    incarnation: u64,
     channel: Channel,
     /// The Service to connect to. Each new connection may reach a different member.
     service: Option<Endpoint>,
@@ -91,7 +91,7 @@ struct Target {
 #[derive(Default)]
 pub struct Targets {
     members: Mutex<Vec<Target>>,
-    lives: AtomicU64,
+    next_incarnation: AtomicU64,
 }
 
 impl Targets {
@@ -116,7 +116,7 @@ impl Targets {
         let target = Target {
             name: name.to_owned(),
             is_etcd,
-            life: self.lives.fetch_add(1, Ordering::Relaxed),
+            incarnation: self.next_incarnation.fetch_add(1, Ordering::Relaxed),
             channel,
             service,
         };
@@ -140,7 +140,7 @@ impl Targets {
     }
 
     /// Returns the current target with the same name, if there is one.
-    fn again(&self, target: Target) -> Option<Target> {
+    fn refresh(&self, target: Target) -> Option<Target> {
         if target.service.is_some() {
             return Some(target);
         }
@@ -185,21 +185,21 @@ impl Shared {
         StdRng::seed_from_u64(self.options.seed.wrapping_mul(1_000_003).wrapping_add(task))
     }
 
-    fn is_over(&self) -> bool {
+    fn is_stopping(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 
     /// The revision that all witnesses have reached.
-    fn witnessed(&self) -> i64 {
+    fn witnessed_revision(&self) -> i64 {
         let seen = self.seen.iter().map(|seen| seen.load(Ordering::Relaxed));
         seen.min().unwrap_or_default()
     }
 
     /// Sends a request and records its outcome. The end time is `None` if no response came.
-    async fn ask(&self, client: u64, target: &Target, request: Request) -> Outcome {
+    async fn send(&self, client: u64, target: &Target, request: Request) -> Outcome {
         let start = self.now();
         let call = convert::call(target.channel.clone(), &request);
-        let outcome = match tokio::time::timeout(CALL, call).await {
+        let outcome = match tokio::time::timeout(CALL_TIMEOUT, call).await {
             Ok(Ok(response)) => Outcome::Done(response),
             Ok(Err(status)) => convert::refusal(&status),
             Err(_) => Outcome::Unknown,
@@ -207,7 +207,7 @@ impl Shared {
         let end = (outcome != Outcome::Unknown).then(|| self.now());
         self.operations.lock().push(Operation {
             client,
-            member: target.life,
+            member: target.incarnation,
             request,
             start,
             end,
@@ -242,8 +242,8 @@ pub struct Load {
 impl Load {
     /// Starts the load. From now on no other client may write.
     pub async fn start(targets: Arc<Targets>, options: Options) -> Self {
-        let any = targets.pick(&mut StdRng::seed_from_u64(options.seed));
-        let base = base(any.channel).await;
+        let target = targets.pick(&mut StdRng::seed_from_u64(options.seed));
+        let base = base(target.channel).await;
         let shared = Arc::new(Shared {
             targets,
             options,
@@ -260,6 +260,7 @@ impl Load {
             next_lease: AtomicI64::new((base.revision << 20) + 1),
             failures: Mutex::default(),
         });
+
         let from = base.revision + 1;
         let witnesses = (0..WITNESSES)
             .map(|n| tokio::spawn(watchers::witness(Arc::clone(&shared), n, from)))
@@ -267,6 +268,7 @@ impl Load {
         let watchers = (0..options.watchers)
             .map(|n| tokio::spawn(watchers::watcher(Arc::clone(&shared), n, from)))
             .collect();
+
         let mut clients: Vec<JoinHandle<()>> = (0..options.clients)
             .map(|n| tokio::spawn(clients::client(Arc::clone(&shared), n as u64)))
             .collect();
@@ -274,13 +276,14 @@ impl Load {
             let client = (options.clients + n) as u64;
             tokio::spawn(leases::holder(Arc::clone(&shared), client))
         }));
-        if options.keeps_house {
+        if options.runs_maintenance {
             let client = (options.clients + options.holders) as u64;
-            clients.push(tokio::spawn(clients::housekeeper(
+            clients.push(tokio::spawn(clients::run_maintenance(
                 Arc::clone(&shared),
                 client,
             )));
         }
+
         Self {
             shared,
             base,
@@ -318,7 +321,7 @@ impl Load {
         let summary = checker::check(&history).unwrap_or_else(|violation| {
             // Print this first, because the disk may have no space for the history.
             eprintln!("seed {seed}: {violation}");
-            panic!("the history is in {:?}", keep(&history, seed));
+            panic!("the history is in {:?}", save_history(&history, seed));
         });
         Verdict {
             summary,
@@ -336,6 +339,7 @@ impl Load {
         let shared = self.shared;
         shared.stop.store(true, Ordering::Relaxed);
         join(self.clients, "clients").await;
+
         // Leases keep expiring, so the witnesses must stop last.
         shared
             .watchers_end
@@ -345,6 +349,7 @@ impl Load {
             .witnesses_end
             .store(revision(&shared).await, Ordering::Relaxed);
         join(self.witnesses, "witnesses").await;
+
         let operations = std::mem::take(&mut *shared.operations.lock());
         let watches = std::mem::take(&mut *shared.watches.lock());
         let failures = std::mem::take(&mut *shared.failures.lock());
@@ -360,7 +365,7 @@ impl Load {
 }
 
 /// Saves a history that failed the check.
-fn keep(history: &History, seed: u64) -> PathBuf {
+fn save_history(history: &History, seed: u64) -> PathBuf {
     let folder = crate::target_folder().join("histories");
     fs::create_dir_all(&folder).unwrap();
     let file = folder.join(format!("{}-{seed}.txt", std::process::id()));
@@ -384,24 +389,25 @@ async fn base(channel: Channel) -> Base {
         ..RangeRequest::default()
     };
     let mut kv = KvClient::new(channel);
-    let found = eventually("base", async || kv.range(all.clone()).await).await;
-    let found = found.into_inner();
+    let found = eventually("base", async || kv.range(all.clone()).await)
+        .await
+        .into_inner();
     Base {
         revision: found.header.unwrap().revision,
-        kvs: found.kvs.into_iter().map(checker::wire::of_kv).collect(),
+        kvs: found.kvs.into_iter().map(checker::wire::from_kv).collect(),
     }
 }
 
 /// Gets the current revision by a linearizable read from any member.
 async fn revision(shared: &Shared) -> i64 {
     let mut rng = shared.rng(u64::MAX);
-    let one = RangeRequest {
+    let any_key = RangeRequest {
         key: "none".into(),
         ..RangeRequest::default()
     };
     eventually("revision", async || {
         let mut kv = KvClient::new(shared.targets.pick(&mut rng).channel);
-        kv.range(one.clone()).await
+        kv.range(any_key.clone()).await
     })
     .await
     .into_inner()
@@ -421,17 +427,17 @@ fn is_read(request: &Request) -> bool {
     matches!(request, Request::Range { .. })
 }
 
-fn longest_pause(operations: &[Operation], of: fn(&Request) -> bool) -> Duration {
+fn longest_pause(operations: &[Operation], is_counted: fn(&Request) -> bool) -> Duration {
     let done = operations.iter().filter(|operation| {
-        of(&operation.request) && matches!(operation.outcome, Outcome::Done(_))
+        is_counted(&operation.request) && matches!(operation.outcome, Outcome::Done(_))
     });
-    let mut answered: Vec<u64> = done.filter_map(|operation| operation.end).collect();
-    answered.sort_unstable();
-    let pauses = answered.windows(2).map(|pair| pair[1] - pair[0]);
+    let mut end_times: Vec<u64> = done.filter_map(|operation| operation.end).collect();
+    end_times.sort_unstable();
+    let pauses = end_times.windows(2).map(|pair| pair[1] - pair[0]);
     Duration::from_nanos(pauses.max().unwrap_or_default())
 }
 
-/// Sleeps for a random time up to `most`.
-async fn rest(rng: &mut StdRng, most: Duration) {
-    tokio::time::sleep(most.mul_f64(rng.random::<f64>())).await;
+/// Sleeps for a random time up to `max`.
+async fn pause_randomly(rng: &mut StdRng, max: Duration) {
+    tokio::time::sleep(max.mul_f64(rng.random::<f64>())).await;
 }

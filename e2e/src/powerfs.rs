@@ -43,19 +43,19 @@ use tempfile::TempDir;
 use disk::Disk;
 
 /// Timeout for the last process to release the disk.
-const RELEASE: Duration = Duration::from_secs(20);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Moves the calling thread to a mount namespace of its own.
 ///
 /// # Panics
 /// Without the permission to do so.
 pub(crate) fn own_mounts() {
-    let alone = unshare(CloneFlags::CLONE_NEWNS).and_then(|()| {
+    let unshared = unshare(CloneFlags::CLONE_NEWNS).and_then(|()| {
         let none: Option<&str> = None;
         let flags = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
         mount(none, "/", none, flags, none)
     });
-    alone.unwrap_or_else(|error| {
+    unshared.unwrap_or_else(|error| {
         panic!("a mount namespace of its own needs root (CAP_SYS_ADMIN): {error}")
     });
 }
@@ -71,15 +71,15 @@ pub enum Moment {
 
 impl Moment {
     /// Whether the power is cut with this call.
-    fn comes(&mut self, name: Option<&OsStr>) -> bool {
-        let ends = |with: &str| {
+    fn is_due(&mut self, name: Option<&OsStr>) -> bool {
+        let has_suffix = |suffix: &str| {
             let name = name.map(OsStr::as_encoded_bytes);
-            name.is_some_and(|name| name.ends_with(with.as_bytes()))
+            name.is_some_and(|name| name.ends_with(suffix.as_bytes()))
         };
         match self {
             Self::Calls(0) => return true,
             Self::Calls(calls) => *calls -= 1,
-            Self::Name(with, calls) if ends(with) => {
+            Self::Name(suffix, calls) if has_suffix(suffix) => {
                 let calls = *calls;
                 *self = Self::Calls(calls.saturating_sub(1));
                 return calls == 0;
@@ -94,20 +94,20 @@ impl Moment {
 struct Power {
     disk: Disk,
     /// The disk at the last power-on.
-    began: Disk,
+    at_power_on: Disk,
     /// The disk after a power cut. While it is set, every call fails.
-    left: Option<Disk>,
+    after_cut: Option<Disk>,
     moment: Option<Moment>,
     calls: u64,
     rng: StdRng,
     /// Calls that sync wait as long as this is set.
-    hangs: bool,
+    is_hung: bool,
 }
 
 impl Power {
     /// The disk, as long as it has power.
     fn disk(&self) -> Result<&Disk, Errno> {
-        match self.left {
+        match self.after_cut {
             None => Ok(&self.disk),
             Some(_) => Err(Errno::EIO),
         }
@@ -120,35 +120,35 @@ impl Power {
         change: impl FnOnce(&mut Disk) -> Result<T, Errno>,
     ) -> Result<T, Errno> {
         self.disk()?;
-        let now = self.counts(name);
-        let done = change(&mut self.disk);
-        if now {
+        let is_cut = self.count_call(name);
+        let result = change(&mut self.disk);
+        if is_cut {
             self.cut();
             return Err(Errno::EIO);
         }
-        done
+        result
     }
 
     /// Runs a call that syncs something. If the power is cut at this call, nothing is synced.
     fn sync(&mut self, sync: impl FnOnce(&mut Disk) -> Result<(), Errno>) -> Result<(), Errno> {
         self.disk()?;
-        if self.counts(None) {
+        if self.count_call(None) {
             self.cut();
             return Err(Errno::EIO);
         }
         sync(&mut self.disk)
     }
 
-    fn counts(&mut self, name: Option<&OsStr>) -> bool {
+    fn count_call(&mut self, name: Option<&OsStr>) -> bool {
         self.calls += 1;
         self.moment
             .as_mut()
-            .is_some_and(|moment| moment.comes(name))
+            .is_some_and(|moment| moment.is_due(name))
     }
 
     fn cut(&mut self) {
-        if self.left.is_none() {
-            self.left = Some(self.disk.after_cut(&mut self.rng));
+        if self.after_cut.is_none() {
+            self.after_cut = Some(self.disk.after_cut(&mut self.rng));
             self.moment = None;
         }
     }
@@ -173,13 +173,13 @@ impl PowerFs {
         own_mounts();
         let disk = Disk::new();
         let power = Power {
-            began: disk.clone(),
+            at_power_on: disk.clone(),
             disk,
-            left: None,
+            after_cut: None,
             moment: None,
             calls: 0,
             rng: StdRng::seed_from_u64(seed),
-            hangs: false,
+            is_hung: false,
         };
         let mut power_fs = Self {
             power: Arc::new(Mutex::new(power)),
@@ -226,13 +226,13 @@ impl PowerFs {
     /// servers on the disk: a blocked process cannot even be killed.
     #[must_use]
     pub fn hang(&self) -> Hang {
-        self.power().hangs = true;
+        self.power().is_hung = true;
         Hang(Arc::clone(&self.power))
     }
 
     /// Whether the power is cut.
     pub fn is_cut(&self) -> bool {
-        self.power().left.is_some()
+        self.power().after_cut.is_some()
     }
 
     /// Cuts the power now, if it is not cut yet. Every call fails from then on.
@@ -247,9 +247,13 @@ impl PowerFs {
     pub fn power_on(&mut self) {
         let began = Instant::now();
         while let Err(error) = umount(self.path()) {
-            assert!(began.elapsed() < RELEASE, "the disk is in use: {error}");
+            assert!(
+                began.elapsed() < RELEASE_TIMEOUT,
+                "the disk is in use: {error}"
+            );
             std::thread::sleep(Duration::from_millis(5));
         }
+
         let ended = self.session.take().map(BackgroundSession::join);
         match ended {
             // The kernel also reports an unmount this way.
@@ -257,10 +261,11 @@ impl PowerFs {
             Some(ended) => ended.unwrap(),
             None => {}
         }
+
         {
             let mut power = self.power();
-            power.disk = power.left.take().expect("the power was not cut");
-            power.began = power.disk.clone();
+            power.disk = power.after_cut.take().expect("the power was not cut");
+            power.at_power_on = power.disk.clone();
             power.moment = None;
         }
         self.mount();
@@ -271,8 +276,8 @@ impl PowerFs {
     /// # Errors
     /// If writing to the host's disk fails.
     pub fn save(&self, folder: &Path) -> io::Result<()> {
-        let began = self.power().began.clone();
-        began.save(disk::ROOT, folder)
+        let at_power_on = self.power().at_power_on.clone();
+        at_power_on.save(disk::ROOT, folder)
     }
 }
 
@@ -282,7 +287,7 @@ pub struct Hang(Arc<Mutex<Power>>);
 impl Drop for Hang {
     fn drop(&mut self) {
         let power = self.0.lock();
-        power.unwrap_or_else(PoisonError::into_inner).hangs = false;
+        power.unwrap_or_else(PoisonError::into_inner).is_hung = false;
     }
 }
 

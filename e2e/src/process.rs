@@ -17,7 +17,7 @@ use serde_json::Value;
 use crate::server::programs;
 
 /// Timeout for any wait on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs `cairn export` to its end.
@@ -32,16 +32,18 @@ pub fn export(data: &Path, output: &Path) -> Output {
 
 /// Runs one of etcd's sub-commands to completion. Returns its exit code, standard output, and standard error without
 /// log lines. The program's name is normalized to `cairn`.
-pub fn said(binary: &Path, arguments: &[&str]) -> (Option<i32>, String, String) {
-    let output = Command::new(binary).args(arguments).env_clear().output();
-    let output = output.unwrap();
-    let own = format!("etcd {}", arguments[0]);
+pub fn run_subcommand(binary: &Path, arguments: &[&str]) -> (Option<i32>, String, String) {
+    let output = Command::new(binary)
+        .args(arguments)
+        .env_clear()
+        .output()
+        .unwrap();
+    let etcd_command = format!("etcd {}", arguments[0]);
     let text = |bytes: &[u8]| {
         let text = String::from_utf8_lossy(bytes).into_owned();
-        let lines = text.lines().filter(|line| !line.starts_with('{'));
-        let lines: Vec<&str> = lines.collect();
+        let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with('{')).collect();
         let text = lines.join("\n");
-        text.replace(&own, &own.replace("etcd", "cairn"))
+        text.replace(&etcd_command, &etcd_command.replace("etcd", "cairn"))
     };
     (
         output.status.code(),
@@ -51,16 +53,16 @@ pub fn said(binary: &Path, arguments: &[&str]) -> (Option<i32>, String, String) 
 }
 
 /// The level and message of each line of a log, without duplicates.
-pub fn words(log: &str) -> Vec<String> {
-    let mut words = Vec::new();
+pub fn log_messages(log: &str) -> Vec<String> {
+    let mut messages = Vec::new();
     for line in log.lines() {
         let line: Value = serde_json::from_str(line).unwrap_or_else(|_| panic!("{line}"));
-        let word = format!("{}: {}", line["level"], line["msg"]);
-        if !words.contains(&word) {
-            words.push(word);
+        let message = format!("{}: {}", line["level"], line["msg"]);
+        if !messages.contains(&message) {
+            messages.push(message);
         }
     }
-    words
+    messages
 }
 
 /// Copies a folder, preserving permissions and links.
@@ -86,11 +88,11 @@ impl Process {
     /// Starts `cairn` with its output in the file `log`. It inherits no environment variables.
     pub fn cairn<A: AsRef<str>>(log: &Path, arguments: &[A], env: &[(&str, &str)]) -> Self {
         let binary = programs().join("cairn");
-        Self::of(Command::new(&binary), log, arguments, env)
+        Self::spawn(Command::new(&binary), log, arguments, env)
     }
 
     /// Like [`Process::cairn`], for any program.
-    pub fn of<A: AsRef<str>>(
+    pub fn spawn<A: AsRef<str>>(
         mut command: Command,
         log: &Path,
         arguments: &[A],
@@ -136,7 +138,7 @@ impl Process {
                 panic!("ended with {status} before {text:?}:\n{}", self.log());
             }
             assert!(
-                began.elapsed() < LIMIT,
+                began.elapsed() < WAIT_TIMEOUT,
                 "{text:?} is missing:\n{}",
                 self.log()
             );
@@ -151,9 +153,9 @@ impl Process {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return status;
             }
-            if began.elapsed() > LIMIT {
-                let threads = threads(self.child.id());
-                panic!("does not end:\n{}\n{threads}", self.log());
+            if began.elapsed() > WAIT_TIMEOUT {
+                let thread_stacks = thread_stacks(self.child.id());
+                panic!("does not end:\n{}\n{thread_stacks}", self.log());
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -188,7 +190,7 @@ pub(crate) fn assert_no_panic(log: &Path) {
 }
 
 /// The kernel stack of each thread of a process. It shows which thread hangs, and whether it waits for the disk.
-fn threads(pid: u32) -> String {
+fn thread_stacks(pid: u32) -> String {
     let mut text = String::new();
     let Ok(all) = fs::read_dir(format!("/proc/{pid}/task")) else {
         return text;
@@ -224,6 +226,7 @@ pub fn contents(folder: &Path) -> BTreeMap<PathBuf, (u64, u64)> {
                 folders.push(path);
                 continue;
             }
+
             let mut hasher = DefaultHasher::new();
             let mut file = File::open(&path).unwrap();
             let mut chunk = vec![0; 1 << 20];
@@ -245,12 +248,12 @@ pub fn contents(folder: &Path) -> BTreeMap<PathBuf, (u64, u64)> {
 /// Gets a page over HTTP/1.0. Returns `None` if there is no response.
 pub fn page(port: u16, path: &str) -> Option<(u16, String)> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
-    stream.set_read_timeout(Some(LIMIT)).ok()?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).ok()?;
     write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").ok()?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).ok()?;
-    let answer = String::from_utf8_lossy(&answer);
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).ok()?;
+    let response = String::from_utf8_lossy(&response);
+    let (head, body) = response.split_once("\r\n\r\n")?;
     let status = head.split(' ').nth(1)?.parse().ok()?;
     Some((status, body.to_owned()))
 }
@@ -267,7 +270,7 @@ pub fn wait_for_page(port: u16, path: &str, status: u16, text: &str) {
             return;
         }
         assert!(
-            began.elapsed() < LIMIT,
+            began.elapsed() < WAIT_TIMEOUT,
             "{path}: {found:?}, not {status} {text:?}"
         );
         std::thread::sleep(POLL_INTERVAL);
@@ -301,10 +304,10 @@ impl Memory {
     }
 
     /// `None` after the process has exited.
-    fn read(&self, line: &str) -> Option<usize> {
+    fn read(&self, field: &str) -> Option<usize> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
-        let line = status.lines().find_map(|of| of.strip_prefix(line))?;
-        let kib = line.trim_matches(|c: char| !c.is_ascii_digit());
+        let value = status.lines().find_map(|line| line.strip_prefix(field))?;
+        let kib = value.trim_matches(|c: char| !c.is_ascii_digit());
         Some(kib.parse::<usize>().ok()? << 10)
     }
 }

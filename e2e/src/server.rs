@@ -1,7 +1,6 @@
 //! One member in its own process, which is killed on drop.
 
 use std::{
-    collections::BTreeMap,
     fs::{self, File},
     net::TcpListener,
     ops::Range,
@@ -11,30 +10,28 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-use serde_json::Value;
-
 use crate::{
     failpoints::{self, Failpoints},
-    k8s::elf::Architecture,
     previous::Release,
     process::{self, assert_no_panic},
+    tools::tool,
 };
 
 /// Both log this line when they serve clients.
-const READY: &str = "ready to serve client requests";
+const READY_MESSAGE: &str = "ready to serve client requests";
 /// Ports for servers, below those that Linux gives to outgoing connections.
 const PORTS: Range<u16> = 12_000..32_000;
 /// Timeout for a start on a busy machine.
-const START: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Linux counts CPU in hundredths of a second.
 const TICKS_PER_SECOND: f64 = 100.0;
+/// The fields of `/proc/PID/stat` with the ticks in user mode and in the kernel.
+const STAT_USER_TIME: usize = 11;
+const STAT_SYSTEM_TIME: usize = 12;
 /// Timeout for a server to exit after SIGTERM.
-const STOP: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Lines of a member's log that are printed when a test fails.
 const LAST_LINES: usize = 40;
-/// The version of Debian's packages of etcd.
-const DEBIAN_ETCD: &str = "3.4.23";
 
 /// Which server a process is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,111 +66,10 @@ pub struct Server {
     url: String,
 }
 
-/// Builds a Go program and returns its path. Each process builds it once, and Go's cache makes later builds fast.
-/// `name` is one of:
-///
-/// - `etcd`, `etcdctl`, `etcdutl` or `benchmark` (etcd's load generator), from `go.mod`;
-/// - with `CAIRN_ETCD=newest`, `etcd` from `newest/go.mod`;
-/// - `etcd36`, `etcd35`, `etcd3512` or `h2spec`, from the `go.mod` in the folder of that name;
-/// - `etcd34` or `etcdctl34`, which are not built but unpacked from Debian's packages;
-/// - the S3 server `versitygw`, from `s3/go.mod`;
-/// - a folder of `e2e`, such as `bolttool`, `waltool` or `clients/go`.
-pub fn tool(name: &str) -> PathBuf {
-    static BUILT: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
-    let mut built = BUILT.lock();
-    let binary = built.entry(name.to_owned()).or_insert_with(|| match name {
-        "etcd34" => unpack("etcd-server", "etcd"),
-        "etcdctl34" => unpack("etcd-client", "etcdctl"),
-        _ => build(name, Architecture::NATIVE),
-    });
-    binary.clone()
-}
-
-/// The same, for the image of any architecture.
-pub(crate) fn tool_for(name: &str, architecture: Architecture) -> PathBuf {
-    if architecture == Architecture::NATIVE {
-        tool(name)
-    } else {
-        build(name, architecture)
-    }
-}
-
-fn build(name: &str, architecture: Architecture) -> PathBuf {
-    let modules = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let is_newest = name == "etcd" && std::env::var("CAIRN_ETCD").is_ok_and(|of| of == "newest");
-    let name = if is_newest { "newest" } else { name };
-    let modules = match name {
-        "etcd36" | "etcd35" | "etcd3512" | "h2spec" | "newest" => modules.join(name),
-        "unseal" | "versitygw" => modules.join("s3"),
-        _ => modules.to_owned(),
-    };
-    let package = match name {
-        "etcd" | "etcd36" | "etcd35" | "etcd3512" | "newest" => {
-            "go.etcd.io/etcd/server/v3".to_owned()
-        }
-        "h2spec" => "github.com/summerwind/h2spec/cmd/h2spec".to_owned(),
-        "benchmark" => "go.etcd.io/etcd/v3/tools/benchmark".to_owned(),
-        "versitygw" => "github.com/versity/versitygw/cmd/versitygw".to_owned(),
-        "bolttool" | "certtool" | "unseal" | "waltool" | "clients/go" | "clients/go-oidc"
-        | "recipes/drivers/go" => format!("./{name}"),
-        name => format!("go.etcd.io/etcd/{name}/v3"),
-    };
-    let mut binary = target_folder().join("tools");
-    if architecture != Architecture::NATIVE {
-        binary.push(architecture.name());
-    }
-    binary.push(name);
-    fs::create_dir_all(binary.parent().unwrap()).unwrap();
-    let status = Command::new("go")
-        .args(["build", "-trimpath", "-o"])
-        .arg(&binary)
-        .arg(package)
-        .env("GOARCH", architecture.name())
-        .current_dir(modules)
-        .status()
-        .unwrap();
-    assert!(status.success(), "{name} does not build");
-    binary
-}
-
-/// A program from a Debian package of etcd 3.4. The package is not installed, because that would start a service.
-fn unpack(package: &str, program: &str) -> PathBuf {
-    let tools = target_folder().join("tools");
-    let folder = tools.join(format!("{package}-{DEBIAN_ETCD}"));
-    if !folder.exists() {
-        fs::create_dir_all(&tools).unwrap();
-        let draft = tempfile::tempdir_in(&tools).unwrap();
-        let download = format!("apt-get download '{package}={DEBIAN_ETCD}-*'");
-        // A machine that has all packages may have no lists of them.
-        let script =
-            format!("({download} || (apt-get update && {download})) && dpkg-deb -x *.deb files");
-        let mut shell = Command::new("sh");
-        let output = shell.args(["-c", &script]).current_dir(&draft).output();
-        let output = output.unwrap();
-        assert!(
-            output.status.success(),
-            "{package} of Debian 12 is missing: {output:?}"
-        );
-        fs::rename(draft.path().join("files"), &folder).unwrap();
-    }
-    folder.join("usr/bin").join(program)
-}
-
-/// A file or folder in etcd's main module, which has its load generator, its sample config file and its mixin.
-pub fn etcd_file(path: &str) -> PathBuf {
-    let module = Command::new("go")
-        .args(["mod", "download", "-json", "go.etcd.io/etcd/v3"])
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
-        .output()
-        .unwrap();
-    let module: Value = serde_json::from_slice(&module.stdout).unwrap();
-    Path::new(module["Dir"].as_str().unwrap()).join(path)
-}
-
 /// Where cargo put what it built.
 pub fn target_folder() -> PathBuf {
-    let own = std::env::current_exe().unwrap();
-    let folder = own.parent().unwrap();
+    let executable = std::env::current_exe().unwrap();
+    let folder = executable.parent().unwrap();
     // Test binaries are one folder deeper than programs.
     if folder.ends_with("deps") {
         folder.parent().unwrap().to_owned()
@@ -299,6 +195,7 @@ impl Member {
             format!("--initial-cluster-state={state}"),
         ];
         arguments.extend(self.flags.iter().cloned());
+
         let log = folder.join(format!("{}.log", self.name));
         let failpoints = self.failpoints.as_deref().map(Failpoints::new);
         let environment = self.environment.clone();
@@ -318,15 +215,17 @@ impl Server {
 
     /// Starts a single member in `folder` and waits until it serves. Members of both kinds get the
     /// same IDs, so that their answers can be compared whole.
-    pub fn start(kind: Kind, folder: &Path, more: &[&str]) -> Self {
-        let mut server = Self::launch_single(kind, &folder.join("data"), folder.join("log"), more);
+    pub fn start(kind: Kind, folder: &Path, extra_flags: &[&str]) -> Self {
+        let mut server =
+            Self::launch_single(kind, &folder.join("data"), folder.join("log"), extra_flags);
         server.wait_ready();
         server
     }
 
     /// Starts a single member with its data in `data`, its log outside of it, and does not wait.
-    pub fn launch_single(kind: Kind, data: &Path, log: PathBuf, more: &[&str]) -> Self {
-        let (client, peer) = (free_port(), free_port());
+    pub fn launch_single(kind: Kind, data: &Path, log: PathBuf, extra_flags: &[&str]) -> Self {
+        let client = free_port();
+        let peer = free_port();
         let url = format!("http://127.0.0.1:{client}");
         let mut arguments = vec![
             "--name=m".to_owned(),
@@ -337,7 +236,8 @@ impl Server {
             "--initial-advertise-peer-urls=http://127.0.0.1:2".to_owned(),
             "--initial-cluster=m=http://127.0.0.1:2".to_owned(),
         ];
-        arguments.extend(more.iter().map(|&argument| argument.to_owned()));
+        arguments.extend(extra_flags.iter().map(|&argument| argument.to_owned()));
+
         Self::launch(kind, None, arguments, Vec::new(), log, url)
     }
 
@@ -377,7 +277,7 @@ impl Server {
 
     /// Seconds of CPU that it has used.
     pub fn cpu(&self) -> f64 {
-        (self.stat(11) + self.stat(12)) / TICKS_PER_SECOND
+        (self.stat(STAT_USER_TIME) + self.stat(STAT_SYSTEM_TIME)) / TICKS_PER_SECOND
     }
 
     /// A field of `/proc/PID/stat` after the name, counted from 0.
@@ -407,7 +307,7 @@ impl Server {
             if let Some(status) = self.ended() {
                 return status;
             }
-            assert!(began.elapsed() < STOP, "still there after SIGTERM");
+            assert!(began.elapsed() < STOP_TIMEOUT, "still there after SIGTERM");
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -420,7 +320,7 @@ impl Server {
 
     /// Starts it again on the same data and does not wait.
     pub fn relaunch(&mut self) {
-        self.check();
+        self.assert_no_panic();
         let failpoints = self.failpoints.as_ref();
         self.child = spawn(
             self.kind,
@@ -439,14 +339,14 @@ impl Server {
         self.failpoints.as_mut().unwrap()
     }
 
-    /// Sends a signal, such as `STOP`.
+    /// Sends a signal, such as `STOP_TIMEOUT`.
     pub fn signal(&self, name: &str) {
         process::signal(self.child.id(), name);
     }
 
     /// Whether it has served clients since its last start.
     pub fn is_ready(&self) -> bool {
-        self.log().contains(READY)
+        self.log().contains(READY_MESSAGE)
     }
 
     /// Its exit status, if it has exited.
@@ -454,7 +354,7 @@ impl Server {
         self.child.try_wait().unwrap()
     }
 
-    fn check(&self) {
+    fn assert_no_panic(&self) {
         if self.kind != Kind::Etcd {
             assert_no_panic(&self.log);
         }
@@ -467,7 +367,11 @@ impl Server {
             if let Some(status) = self.ended() {
                 panic!("{:?} ended with {status}:\n{}", self.kind, self.log());
             }
-            assert!(began.elapsed() < START, "not ready:\n{}", self.log());
+            assert!(
+                began.elapsed() < START_TIMEOUT,
+                "not ready:\n{}",
+                self.log()
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -483,7 +387,7 @@ impl Drop for Server {
             eprintln!("the end of the log of {}:\n{}", self.url, last.join("\n"));
         }
         self.kill();
-        self.check();
+        self.assert_no_panic();
     }
 }
 
@@ -513,6 +417,7 @@ fn spawn(
         Some(_) => failpoints::program(),
         None => program(kind),
     };
+
     let log = File::create(log).unwrap();
     Command::new(&binary)
         .args(arguments)

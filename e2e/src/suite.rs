@@ -18,7 +18,7 @@ use crate::{Kind, program, target_folder, tool};
 /// The number of tests that run in parallel.
 const PARALLEL_TESTS: usize = 3;
 /// Timeout for one test on a busy machine.
-const LIMIT: Duration = Duration::from_secs(900);
+const TEST_TIMEOUT: Duration = Duration::from_secs(900);
 /// Extra time for a test to print where it hangs after its own timeout.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -35,12 +35,12 @@ pub struct Suite {
     servers: tempfile::TempDir,
     /// Certificates of the module, which tests look for beside their own folder.
     fixtures: PathBuf,
-    minimal: bool,
+    is_minimal: bool,
 }
 
 /// How a test ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum Status {
     /// All its cases passed.
     Passed,
     /// The test skipped itself.
@@ -55,39 +55,51 @@ pub struct Outcome {
     /// Its name.
     pub test: String,
     /// How it ended.
-    pub ended: Ended,
+    pub status: Status,
     /// How long it took.
     pub took: Duration,
-    /// Whether it failed in the parallel run and was retried alone.
-    pub again: bool,
+    /// Whether it failed in the parallel run, and this is the result of running it again alone.
+    pub is_second_try: bool,
     /// The failed cases with their messages.
-    pub words: String,
+    pub failure_output: String,
 }
 
 impl Outcome {
     /// Formats the result as one line.
     pub fn line(&self) -> String {
-        let word = match self.ended {
-            Ended::Passed => "pass",
-            Ended::Skipped => "skip",
-            Ended::Failed => "FAIL",
+        let word = match self.status {
+            Status::Passed => "pass",
+            Status::Skipped => "skip",
+            Status::Failed => "FAIL",
         };
-        let again = if self.again {
-            " (alone, after a failure among others)"
+        let note = if self.is_second_try {
+            " (at the second try, alone)"
         } else {
             ""
         };
-        format!("{word} {:>4}s {}{again}", self.took.as_secs(), self.test)
+        format!("{word} {:>4}s {}{note}", self.took.as_secs(), self.test)
     }
 }
 
+/// Names the tests that failed at first and not at their second try: `2 at the second try: TestA TestB`. `None` if there
+/// are none.
+pub fn second_try_remark(outcomes: &[Outcome]) -> Option<String> {
+    let mut tests: Vec<&str> = outcomes
+        .iter()
+        .filter(|outcome| outcome.is_second_try && outcome.status != Status::Failed)
+        .map(|outcome| outcome.test.as_str())
+        .collect();
+    tests.sort_unstable();
+    (!tests.is_empty()).then(|| format!("{} at the second try: {}", tests.len(), tests.join(" ")))
+}
+
 impl Suite {
-    /// Builds the suite for one kind of server. `minimal` keeps only clusters of one member, and of three with
+    /// Builds the suite for one kind of server. `is_minimal` keeps only clusters of one member, and of three with
     /// certificates. The full suite also has clusters that generate their own certificates.
     ///
     /// # Panics
     /// If the build fails.
-    pub fn new(kind: Kind, minimal: bool) -> Self {
+    pub fn new(kind: Kind, is_minimal: bool) -> Self {
         let modules = Path::new(env!("CARGO_MANIFEST_DIR")).join("suite");
         let package = "go.etcd.io/etcd/tests/v3";
         let binary = target_folder().join("tools").join("etcd-suite.test");
@@ -99,6 +111,7 @@ impl Suite {
             .current_dir(&modules)
             .status();
         assert!(built.unwrap().success(), "the suite does not build");
+
         let listed = Command::new("go")
             .args(["list", "-m", "-f", "{{.Dir}}", package])
             .current_dir(&modules)
@@ -106,16 +119,18 @@ impl Suite {
             .unwrap();
         assert!(listed.status.success(), "{listed:?}");
         let module = String::from_utf8(listed.stdout).unwrap();
+
         let servers = tempfile::tempdir().unwrap();
-        let put = |name: &str, at: PathBuf| symlink(at, servers.path().join(name)).unwrap();
-        put("etcd", program(kind));
-        put("etcdctl", tool("etcdctl"));
-        put("etcdutl", tool("etcdutl"));
+        let link =
+            |name: &str, target: PathBuf| symlink(target, servers.path().join(name)).unwrap();
+        link("etcd", program(kind));
+        link("etcdctl", tool("etcdctl"));
+        link("etcdutl", tool("etcdutl"));
         Self {
             binary,
             servers,
             fixtures: Path::new(module.trim()).join("fixtures"),
-            minimal,
+            is_minimal,
         }
     }
 
@@ -128,9 +143,12 @@ impl Suite {
             .output()
             .unwrap();
         assert!(output.status.success(), "{output:?}");
-        let names = String::from_utf8(output.stdout).unwrap();
-        let names = names.lines().filter(|name| name.starts_with("Test"));
-        names.map(str::to_owned).collect()
+        String::from_utf8(output.stdout)
+            .unwrap()
+            .lines()
+            .filter(|name| name.starts_with("Test"))
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Runs tests in parallel, then retries each failed one alone, so that a busy machine causes no failure. Calls
@@ -144,42 +162,45 @@ impl Suite {
                     loop {
                         let next = waiting.lock().unwrap().pop_front();
                         let Some(test) = next else { break };
-                        let outcome = self.one(&test);
+                        let outcome = self.run_test(&test);
                         on_outcome(&outcome);
                         outcomes.lock().unwrap().push(outcome);
                     }
                 });
             }
         });
+
         let mut outcomes = outcomes.into_inner().unwrap();
         for outcome in &mut outcomes {
-            if outcome.ended == Ended::Failed {
-                *outcome = self.one(&outcome.test);
-                outcome.again = true;
+            if outcome.status == Status::Failed {
+                *outcome = self.run_test(&outcome.test);
+                outcome.is_second_try = true;
                 on_outcome(outcome);
             }
         }
         outcomes
     }
 
-    fn one(&self, test: &str) -> Outcome {
+    fn run_test(&self, test: &str) -> Outcome {
         let folder = tempfile::tempdir().unwrap();
-        let (own, scratch) = (folder.path().join("common"), folder.path().join("tmp"));
-        fs::create_dir(&own).unwrap();
+        let working_folder = folder.path().join("common");
+        let scratch = folder.path().join("tmp");
+        fs::create_dir(&working_folder).unwrap();
         fs::create_dir(&scratch).unwrap();
         symlink(&self.fixtures, folder.path().join("fixtures")).unwrap();
         let log = folder.path().join("log");
         let output = File::create(&log).unwrap();
+
         let mut command = Command::new("unshare");
         command
             .args(["-n", "-p", "-f", "--mount-proc", "--kill-child", "sh", "-c"])
             .arg("ip link set lo up && exec \"$0\" \"$@\"")
             .arg(&self.binary)
             .args(["-test.v", "-test.run", &format!("^{test}$")])
-            .arg(format!("-test.timeout={}s", LIMIT.as_secs()))
+            .arg(format!("-test.timeout={}s", TEST_TIMEOUT.as_secs()))
             .arg("-bin-dir")
             .arg(self.servers.path())
-            .current_dir(&own)
+            .current_dir(&working_folder)
             .env_clear()
             .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
             .env("HOME", &scratch)
@@ -187,29 +208,31 @@ impl Suite {
             .stdin(Stdio::null())
             .stdout(output.try_clone().unwrap())
             .stderr(output);
-        if self.minimal {
+        if self.is_minimal {
             command.env("E2E_TEST_MINIMAL", "true");
         }
+
         let began = Instant::now();
-        let ended = Running(command.spawn().unwrap()).wait(LIMIT + GRACE_PERIOD);
+        let exit = Running(command.spawn().unwrap()).wait(TEST_TIMEOUT + GRACE_PERIOD);
         let text = String::from_utf8_lossy(&fs::read(&log).unwrap()).into_owned();
-        let ended = match ended {
+        let status = match exit {
             Some(status) if status.success() => {
                 if text.contains(&format!("--- SKIP: {test} ")) {
-                    Ended::Skipped
+                    Status::Skipped
                 } else {
-                    Ended::Passed
+                    Status::Passed
                 }
             }
-            _ => Ended::Failed,
+            _ => Status::Failed,
         };
+
         Outcome {
             test: test.to_owned(),
-            ended,
+            status,
             took: began.elapsed(),
-            again: false,
-            words: match ended {
-                Ended::Failed => failure_lines(&text),
+            is_second_try: false,
+            failure_output: match status {
+                Status::Failed => failure_lines(&text),
                 _ => String::new(),
             },
         }
@@ -246,7 +269,7 @@ impl Drop for Running {
 fn failure_lines(text: &str) -> String {
     let is_relevant = |line: &&str| {
         let line = line.trim_start();
-        let why = [
+        let markers = [
             "--- FAIL",
             "Error:",
             "Error Trace:",
@@ -254,9 +277,37 @@ fn failure_lines(text: &str) -> String {
             "panic:",
             "expected",
         ];
-        why.iter().any(|start| line.starts_with(start)) || line.contains("_test.go:")
+        markers.iter().any(|start| line.starts_with(start)) || line.contains("_test.go:")
     };
     let lines: Vec<&str> = text.lines().filter(is_relevant).collect();
     let from = lines.len().saturating_sub(MAX_SHOWN_LINES);
     lines[from..].join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remark_names_only_passes_at_second_try() {
+        let outcome = |test: &str, status, is_second_try| Outcome {
+            test: test.to_owned(),
+            status,
+            took: Duration::ZERO,
+            is_second_try,
+            failure_output: String::new(),
+        };
+        let outcomes = [
+            outcome("TestFirstTry", Status::Passed, false),
+            outcome("TestFailsTwice", Status::Failed, true),
+            outcome("TestB", Status::Passed, true),
+            outcome("TestA", Status::Passed, true),
+        ];
+
+        assert_eq!(second_try_remark(&outcomes[..2]), None);
+        assert_eq!(
+            second_try_remark(&outcomes).unwrap(),
+            "2 at the second try: TestA TestB"
+        );
+    }
 }

@@ -52,12 +52,15 @@ impl Volume {
     /// Writes a filler file until at most `free` bytes are free.
     pub fn fill(&self, free: u64) {
         let path = self.path().join(FILLER);
-        let mut file = fs::OpenOptions::new();
-        let mut file = file.create(true).append(true).open(path).unwrap();
+        let mut file = fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(path)
+            .unwrap();
         let chunk = [1; CHUNK];
         while self.free() > free {
-            let piece = (self.free() - free).min(CHUNK as u64) as usize;
-            if file.write_all(&chunk[..piece]).is_err() {
+            let length = (self.free() - free).min(CHUNK as u64) as usize;
+            if file.write_all(&chunk[..length]).is_err() {
                 return;
             }
         }

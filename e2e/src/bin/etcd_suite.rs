@@ -1,14 +1,17 @@
 //! `make etcd-suite`: runs etcd's own client suite on Cairn, in all cluster configurations. It fails if a test fails
 //! that is not excused, or if an excused test passes.
+//!
+//! The summary names the tests that passed only at their second try. If there are any, and `CAIRN_REMARK` names a file,
+//! that remark is also written there, for `e2e/full.txt`.
 
 #![allow(clippy::unwrap_used)]
 
-use std::process::ExitCode;
+use std::{env, fs, process::ExitCode};
 
 use clap::Parser;
 use e2e::{
     Kind,
-    suite::{EXCUSED, Ended, Outcome, Suite},
+    suite::{EXCUSED, Outcome, Status, Suite, second_try_remark},
 };
 
 /// Runs etcd's own client suite.
@@ -37,24 +40,30 @@ fn main() -> ExitCode {
     } else {
         arguments.tests
     };
+
     let outcomes = suite.run(tests, |outcome| {
         println!("{}", outcome.line());
-        if outcome.ended == Ended::Failed {
-            println!("{}", outcome.words);
+        if outcome.status == Status::Failed {
+            println!("{}", outcome.failure_output);
         }
     });
-    let reason = |outcome: &Outcome| EXCUSED.iter().find(|(test, _)| *test == outcome.test);
-    let ended = |how| outcomes.iter().filter(move |outcome| outcome.ended == how);
-    let mut bad = 0;
+
+    let excuse = |outcome: &Outcome| EXCUSED.iter().find(|(test, _)| *test == outcome.test);
+    let with_status = |status| {
+        outcomes
+            .iter()
+            .filter(move |outcome| outcome.status == status)
+    };
+    let mut problems = 0;
     for outcome in &outcomes {
-        match (outcome.ended, reason(outcome)) {
-            (Ended::Failed, None) => {
-                bad += 1;
+        match (outcome.status, excuse(outcome)) {
+            (Status::Failed, None) => {
+                problems += 1;
                 println!("failed: {}", outcome.test);
             }
-            (Ended::Failed, Some((test, why))) => println!("excused: {test}: {why}"),
+            (Status::Failed, Some((test, reason))) => println!("excused: {test}: {reason}"),
             (_, Some((test, _))) if kind == Kind::Cairn => {
-                bad += 1;
+                problems += 1;
                 println!(
                     "{test} is excused but does not fail: remove it from EXCUSED in e2e/src/suite.rs"
                 );
@@ -62,13 +71,21 @@ fn main() -> ExitCode {
             _ => {}
         }
     }
+
     println!(
         "etcd's suite: {} passed, {} skipped by themselves, {} failed",
-        ended(Ended::Passed).count(),
-        ended(Ended::Skipped).count(),
-        ended(Ended::Failed).count(),
+        with_status(Status::Passed).count(),
+        with_status(Status::Skipped).count(),
+        with_status(Status::Failed).count(),
     );
-    match bad {
+    if let Some(remark) = second_try_remark(&outcomes) {
+        println!("of those that did not fail, {remark}");
+        if let Some(file) = env::var_os("CAIRN_REMARK") {
+            fs::write(file, format!("{remark}\n")).unwrap();
+        }
+    }
+
+    match problems {
         0 => ExitCode::SUCCESS,
         _ => ExitCode::FAILURE,
     }

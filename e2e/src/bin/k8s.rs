@@ -124,9 +124,9 @@ fn run(command: Command) -> Result<()> {
     match command {
         Command::Up { nodes, store } => k8s::up(nodes, store),
         Command::Down => k8s::down(),
-        Command::Kubectl { arguments } => inside("kubectl", &arguments),
-        Command::Helm { arguments } => inside("helm", &arguments),
-        Command::Etcdctl { arguments } => inside("etcdctl", &arguments),
+        Command::Kubectl { arguments } => run_inside("kubectl", &arguments),
+        Command::Helm { arguments } => run_inside("helm", &arguments),
+        Command::Etcdctl { arguments } => run_inside("etcdctl", &arguments),
         Command::Exec { program } => exec(&program),
         Command::Load { archives } => load(&archives),
         Command::Crash { node } => Kubernetes::attach()?.crash_node(node),
@@ -152,16 +152,16 @@ fn run(command: Command) -> Result<()> {
     }
 }
 
-fn inside(program: &str, arguments: &[OsString]) -> Result<()> {
+fn run_inside(program: &str, arguments: &[OsString]) -> Result<()> {
     let kubernetes = Kubernetes::attach()?;
     let mut command = kubernetes.user_command(program);
     command.args(arguments);
     Err(kubernetes.become_program(command))
 }
 
-fn exec(words: &[OsString]) -> Result<()> {
+fn exec(command_line: &[OsString]) -> Result<()> {
     let kubernetes = Kubernetes::attach()?;
-    let (program, arguments) = words.split_first().context("no program was given")?;
+    let (program, arguments) = command_line.split_first().context("no program was given")?;
     let mut command = kubernetes.user_command(program);
     command.args(arguments);
     Err(kubernetes.become_program(command))
@@ -178,18 +178,18 @@ fn load(archives: &[PathBuf]) -> Result<()> {
 
 fn images(folder: &Path, only: &[String]) -> Result<()> {
     let built = e2e::programs();
-    let all: [(&str, &dyn Fn() -> Result<Image>); 3] = [
+    let builders: [(&str, &dyn Fn() -> Result<Image>); 3] = [
         ("cairn", &|| k8s::cairn(&built.join("cairn"))),
         ("cairn-operator", &|| {
             k8s::operator(&built.join("cairn-operator"))
         }),
         ("tools", &|| k8s::tools(&e2e::tool("etcdctl"))),
     ];
-    for (name, make) in all {
-        if !only.is_empty() && !only.iter().any(|wanted| wanted == name) {
+    for (name, build) in builders {
+        if !only.is_empty() && !only.iter().any(|selected| selected == name) {
             continue;
         }
-        let image = make()?;
+        let image = build()?;
         let path = folder.join(format!("{name}.tar"));
         image.write(&path)?;
         println!("{}  {}", image.reference(), path.display());

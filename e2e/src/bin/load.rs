@@ -23,7 +23,7 @@ use tokio::{
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 /// The maximum run time, in case standard input never closes.
-const LIMIT: Duration = Duration::from_secs(1800);
+const MAX_RUN_TIME: Duration = Duration::from_secs(1800);
 /// The interval at which the number of operations is printed.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -41,13 +41,16 @@ struct Arguments {
 }
 
 /// Contents of ca.crt, tls.crt and tls.key.
-type Files = [Vec<u8>; 3];
+type TlsFiles = [Vec<u8>; 3];
 
-fn read(folder: &Path) -> Files {
+fn read_tls_files(folder: &Path) -> TlsFiles {
     ["ca.crt", "tls.crt", "tls.key"].map(|file| fs::read(folder.join(file)).unwrap())
 }
 
-fn secured(url: &str, files: Option<&Files>) -> Result<Endpoint, tonic::transport::Error> {
+fn secured_endpoint(
+    url: &str,
+    files: Option<&TlsFiles>,
+) -> Result<Endpoint, tonic::transport::Error> {
     let endpoint = endpoint(url);
     let Some([trusted, certificate, key]) = files else {
         return Ok(endpoint);
@@ -62,46 +65,50 @@ fn secured(url: &str, files: Option<&Files>) -> Result<Endpoint, tonic::transpor
 async fn main() {
     let arguments = Arguments::parse();
     let folder = arguments.certificates.as_deref();
-    let mut files = folder.map(read);
+    let mut files = folder.map(read_tls_files);
     let targets = Arc::new(Targets::default());
-    let endpoint = secured(&arguments.url, files.as_ref()).unwrap();
+    let endpoint = secured_endpoint(&arguments.url, files.as_ref()).unwrap();
     targets.set_service("service", endpoint);
+
     let options = Options {
         clients: 3,
         watchers: 2,
         holders: 1,
         // A whole Kubernetes runs on the same cores.
-        rest: Duration::from_millis(100),
+        max_pause: Duration::from_millis(100),
         // Compaction and defragmentation are left to the operator.
-        keeps_house: false,
+        runs_maintenance: false,
         seed: arguments.seed,
         ..Options::default()
     };
-    let (end, ended) = oneshot::channel::<()>();
+
+    let (stdin_open, stdin_closed) = oneshot::channel::<()>();
     thread::spawn(move || {
-        let _end = end;
+        let _stdin_open = stdin_open;
         io::copy(&mut io::stdin(), &mut io::sink())
     });
+
     let load = Load::start(Arc::clone(&targets), options).await;
     let report_progress = async {
         let mut ticks = interval(REPORT_INTERVAL);
         loop {
             ticks.tick().await;
             println!("{}", load.operations());
-            let now = folder.map(read);
+            let current_files = folder.map(read_tls_files);
             // While the files are being replaced, certificate and key may not match.
-            if now != files
-                && let Ok(endpoint) = secured(&arguments.url, now.as_ref())
+            if current_files != files
+                && let Ok(endpoint) = secured_endpoint(&arguments.url, current_files.as_ref())
             {
                 targets.set_service("service", endpoint);
-                files = now;
+                files = current_files;
             }
         }
     };
+
     tokio::select! {
         () = report_progress => {}
-        () = sleep(LIMIT) => {}
-        _ = ended => {}
+        () = sleep(MAX_RUN_TIME) => {}
+        _ = stdin_closed => {}
     }
     println!("{:?}", load.finish().await);
 }

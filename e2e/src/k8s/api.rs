@@ -40,6 +40,7 @@ impl ApiServer {
             symlink(binaries::node()?, layout.program(PROGRAM))?;
             certs::write(&layout, 0)?;
         }
+
         let port = free_port();
         let server = format!("https://127.0.0.1:{port}");
         let admin = config::kubeconfig(&layout, "admin", &server)?;
@@ -48,10 +49,11 @@ impl ApiServer {
         // No client needs to discover it, and its writes of its own endpoints would disturb the test.
         arguments.push("--endpoint-reconciler-type=none".to_owned());
         arguments.extend(flags.iter().map(|&flag| flag.to_owned()));
+
         let command = Command::new(layout.program(PROGRAM));
         let log = folder.join("kube-apiserver.log");
         Ok(Self {
-            process: Process::of(command, &log, &arguments, &[]),
+            process: Process::spawn(command, &log, &arguments, &[]),
             layout,
         })
     }

@@ -12,7 +12,8 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::{k8s::layout::Store, server::target_folder};
 
 /// Without debug information and inlining the compile takes a quarter less processor time.
-const COMPILE: &str = "-gcflags=all=-dwarf=false -l";
+const COMPILE_FLAGS: &str = "-gcflags=all=-dwarf=false -l";
+
 /// A version of Kubernetes that tests run on.
 struct Release {
     /// The version number. Without it, nodes and API server disagree about the supported features.
@@ -37,15 +38,15 @@ const OLDEST: Release = Release {
 
 impl Release {
     /// The release that `CAIRN_KUBERNETES` selects: `oldest`, or `newest` (the default).
-    fn wanted() -> Result<&'static Self> {
+    fn from_env() -> Result<&'static Self> {
         match std::env::var("CAIRN_KUBERNETES").as_deref() {
             Ok("oldest") => Ok(&OLDEST),
             Err(_) | Ok("newest") => Ok(&NEWEST),
-            Ok(wanted) => bail!("CAIRN_KUBERNETES={wanted}: use oldest or newest"),
+            Ok(other) => bail!("CAIRN_KUBERNETES={other}: use oldest or newest"),
         }
     }
 
-    fn link(&self) -> String {
+    fn link_flags(&self) -> String {
         let minor = self.version.split('.').nth(1).unwrap_or_default();
         let set =
             |name: &str, value: &str| format!(" -X k8s.io/component-base/version.{name}={value}");
@@ -73,13 +74,13 @@ pub fn folder() -> PathBuf {
 /// # Errors
 /// If `CAIRN_KUBERNETES` is invalid.
 pub fn node() -> Result<PathBuf> {
-    Ok(folder().join(Release::wanted()?.program))
+    Ok(folder().join(Release::from_env()?.program))
 }
 
 /// Builds the programs of an instance, and etcdctl.
 pub fn kubernetes(store: Store) -> Result<()> {
     build(&["./dns", "./pause"])?;
-    run(Release::wanted()?, &node()?, &["./node"])?;
+    go_build(Release::from_env()?, &node()?, &["./node"])?;
     crate::tool("etcdctl");
     if store == Store::Etcd {
         crate::tool("etcd");
@@ -100,20 +101,29 @@ pub fn build(packages: &[&str]) -> Result<()> {
     let mut target = folder.into_os_string();
     // The slash makes Go treat it as a folder.
     target.push("/");
-    run(&NEWEST, Path::new(&target), packages)
+    go_build(&NEWEST, Path::new(&target), packages)
 }
 
-fn run(release: &Release, target: &Path, packages: &[&str]) -> Result<()> {
+fn go_build(release: &Release, target: &Path, packages: &[&str]) -> Result<()> {
     let module = Path::new(env!("CARGO_MANIFEST_DIR")).join("k8s");
     let modules = module.join(release.modules);
     let mut go = Command::new("go");
-    go.args(["build", "-trimpath", COMPILE, &release.link(), "-o"]);
+    go.args([
+        "build",
+        "-trimpath",
+        COMPILE_FLAGS,
+        &release.link_flags(),
+        "-o",
+    ]);
     go.arg(target);
     if release.modules != NEWEST.modules {
         go.args(["-tags=oldest", "-modfile", release.modules]);
     }
-    let status = go.args(packages).current_dir(&module).status();
-    let status = status.context("could not run go; install Go 1.26 or later")?;
+    let status = go
+        .args(packages)
+        .current_dir(&module)
+        .status()
+        .context("could not run go; install Go 1.26 or later")?;
     ensure!(
         status.success(),
         "{packages:?} of {} do not build",

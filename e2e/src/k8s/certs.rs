@@ -8,7 +8,7 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, SanType,
 };
 
-use crate::k8s::layout::{CONTROL, FIRST_SERVICE, Layout, node_address, node_name};
+use crate::k8s::layout::{API_SERVICE_ADDRESS, CONTROL, Layout, node_address, node_name};
 
 /// Writes the CA, the certificates of all components, and the service account key.
 pub fn write(layout: &Layout, nodes: usize) -> Result<()> {
@@ -22,18 +22,24 @@ pub fn write(layout: &Layout, nodes: usize) -> Result<()> {
     fs::write(layout.pki("ca", "key"), key.serialize_pem())?;
     let issuer = Issuer::new(authority, key);
 
-    let api = [
+    let apiserver_names = [
         "kubernetes",
         "kubernetes.default",
         "kubernetes.default.svc",
         "kubernetes.default.svc.cluster.local",
         "localhost",
         CONTROL,
-        FIRST_SERVICE,
+        API_SERVICE_ADDRESS,
         "127.0.0.1",
     ];
     let masters = Some("system:masters");
-    sign(layout, &issuer, "apiserver", ("kube-apiserver", None), &api)?;
+    sign(
+        layout,
+        &issuer,
+        "apiserver",
+        ("kube-apiserver", None),
+        &apiserver_names,
+    )?;
     sign(
         layout,
         &issuer,
@@ -42,13 +48,16 @@ pub fn write(layout: &Layout, nodes: usize) -> Result<()> {
         &[],
     )?;
     sign(layout, &issuer, "admin", ("kubernetes-admin", masters), &[])?;
-    for part in ["kube-controller-manager", "kube-scheduler", "kube-proxy"] {
-        let user = format!("system:{part}");
-        sign(layout, &issuer, part, (&user, None), &[])?;
+
+    for component in ["kube-controller-manager", "kube-scheduler", "kube-proxy"] {
+        let user = format!("system:{component}");
+        sign(layout, &issuer, component, (&user, None), &[])?;
     }
     sign(layout, &issuer, "coredns", ("coredns", None), &[])?;
+
     for number in 1..=nodes {
-        let (name, address) = (node_name(number), node_address(number));
+        let name = node_name(number);
+        let address = node_address(number);
         let user = format!("system:node:{name}");
         let names = [name.as_str(), address.as_str()];
         sign(
@@ -97,6 +106,7 @@ fn sign(
             Err(_) => SanType::DnsName((*name).try_into()?),
         });
     }
+
     let certificate = params.signed_by(&key, issuer)?;
     fs::write(layout.pki(file, "crt"), certificate.pem())?;
     fs::write(layout.pki(file, "key"), key.serialize_pem())?;

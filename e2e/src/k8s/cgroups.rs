@@ -13,12 +13,12 @@ use crate::k8s::{layout::node_name, process};
 /// The controllers that kubelet needs in a node's group with cgroup v2.
 const CONTROLLERS: [&str; 5] = ["cpu", "cpuset", "io", "memory", "pids"];
 /// Timeout for the groups of exited processes to become empty.
-const EMPTY: Duration = Duration::from_secs(20);
+const EMPTY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A mounted hierarchy.
 struct Hierarchy {
     path: PathBuf,
-    unified: bool,
+    is_unified: bool,
 }
 
 fn hierarchies() -> Result<Vec<Hierarchy>> {
@@ -27,10 +27,11 @@ fn hierarchies() -> Result<Vec<Hierarchy>> {
         .lines()
         .filter_map(|line| {
             let fields: Vec<&str> = line.split(' ').collect();
-            let (path, kind) = (fields.get(1)?, fields.get(2)?);
+            let path = fields.get(1)?;
+            let kind = fields.get(2)?;
             matches!(*kind, "cgroup" | "cgroup2").then(|| Hierarchy {
                 path: PathBuf::from(path),
-                unified: *kind == "cgroup2",
+                is_unified: *kind == "cgroup2",
             })
         })
         .collect();
@@ -45,19 +46,20 @@ fn hierarchies() -> Result<Vec<Hierarchy>> {
 pub fn create(name: &str, nodes: usize) -> Result<()> {
     for hierarchy in hierarchies()? {
         let top = hierarchy.path.join(name);
-        make(&hierarchy, &top)?;
+        create_group(&hierarchy, &top)?;
         for number in 1..=nodes {
-            make(&hierarchy, &top.join(node_name(number)))?;
+            create_group(&hierarchy, &top.join(node_name(number)))?;
         }
     }
     Ok(())
 }
 
-fn make(hierarchy: &Hierarchy, group: &Path) -> Result<()> {
+fn create_group(hierarchy: &Hierarchy, group: &Path) -> Result<()> {
     let parent = group.parent().context("a group has a parent")?;
-    if hierarchy.unified {
-        enable(parent)?;
+    if hierarchy.is_unified {
+        enable_controllers(parent)?;
     }
+
     match fs::create_dir(group) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             return Err(error).with_context(|| {
@@ -69,9 +71,10 @@ fn make(hierarchy: &Hierarchy, group: &Path) -> Result<()> {
         }
         _ => {}
     }
+
     // With cgroup v1, a group without CPUs and memory nodes accepts no process.
     for file in ["cpuset.cpus", "cpuset.mems"] {
-        if !hierarchy.unified && group.join(file).exists() {
+        if !hierarchy.is_unified && group.join(file).exists() {
             fs::write(group.join(file), fs::read(parent.join(file))?)?;
         }
     }
@@ -79,10 +82,10 @@ fn make(hierarchy: &Hierarchy, group: &Path) -> Result<()> {
 }
 
 /// Enables the controllers of a cgroup v2 group for its children.
-fn enable(group: &Path) -> Result<()> {
-    let has = fs::read_to_string(group.join("cgroup.controllers"))?;
+fn enable_controllers(group: &Path) -> Result<()> {
+    let available = fs::read_to_string(group.join("cgroup.controllers"))?;
     for controller in CONTROLLERS {
-        if has.split_whitespace().any(|found| found == controller) {
+        if available.split_whitespace().any(|name| name == controller) {
             let file = group.join("cgroup.subtree_control");
             fs::write(&file, format!("+{controller}"))
                 .with_context(|| format!("could not enable {controller} in {}", file.display()))?;
@@ -95,9 +98,11 @@ fn enable(group: &Path) -> Result<()> {
 pub fn remove(name: &str) -> Result<()> {
     for hierarchy in hierarchies()? {
         let group = hierarchy.path.join(name);
-        process::wait_for(&format!("{} to be empty", group.display()), EMPTY, || {
-            Ok((remove_tree(&group) || !group.exists()).then_some(()))
-        })?;
+        process::wait_for(
+            &format!("{} to be empty", group.display()),
+            EMPTY_TIMEOUT,
+            || Ok((remove_tree(&group) || !group.exists()).then_some(())),
+        )?;
     }
     Ok(())
 }
@@ -117,10 +122,10 @@ pub fn sweep() -> Result<()> {
     for hierarchy in hierarchies()? {
         for entry in fs::read_dir(&hierarchy.path)?.flatten() {
             let name = entry.file_name();
-            let Some((pid, since)) = name.to_str().and_then(parse) else {
+            let Some((pid, start_time)) = name.to_str().and_then(parse_group_name) else {
                 continue;
             };
-            if process::start_time(pid) != Some(since) {
+            if process::start_time(pid) != Some(start_time) {
                 // Best effort: a group that still has processes belongs to another machine that shares this hierarchy.
                 remove_tree(&entry.path());
             }
@@ -130,9 +135,9 @@ pub fn sweep() -> Result<()> {
 }
 
 /// Parses the supervisor's PID and start time from a group's name.
-fn parse(name: &str) -> Option<(u32, u64)> {
-    let (pid, since) = name.strip_prefix("cairn-")?.split_once('-')?;
-    Some((pid.parse().ok()?, since.parse().ok()?))
+fn parse_group_name(name: &str) -> Option<(u32, u64)> {
+    let (pid, start_time) = name.strip_prefix("cairn-")?.split_once('-')?;
+    Some((pid.parse().ok()?, start_time.parse().ok()?))
 }
 
 /// The folders of an instance's groups.

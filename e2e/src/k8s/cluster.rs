@@ -25,9 +25,9 @@ use crate::{
 };
 
 /// Timeout for a node to stop or start.
-const NODE: Duration = Duration::from_secs(60);
+const NODE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the supervisor to clean up.
-const STOP: Duration = Duration::from_secs(90);
+const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The result of a program.
 #[derive(Clone, Debug)]
@@ -44,7 +44,7 @@ pub struct Output {
 /// to `k8s-logs` beside the binaries.
 pub struct Kubernetes {
     layout: Layout,
-    first: u32,
+    init_pid: u32,
     supervisor: Option<Child>,
 }
 
@@ -55,6 +55,7 @@ impl Kubernetes {
         binaries::helm()?;
         let parent = std::env::temp_dir();
         supervise::sweep_folders(&parent)?;
+
         let folder = tempfile::Builder::new().prefix(PREFIX).tempdir()?;
         // The supervisor removes it, also when this process is killed.
         let dir = folder.keep();
@@ -66,14 +67,16 @@ impl Kubernetes {
             store,
             lock: None,
         };
+
         let layout = Layout::new(&dir)?;
         let mut supervisor = supervise::start(&target_folder().join("k8s"), &options, None)?;
         if let Err(error) = supervise::wait_ready(&layout, &mut supervisor, |_| ()) {
-            end(&mut supervisor, true);
+            stop_supervisor(&mut supervisor, true);
             return Err(error);
         }
+
         Ok(Self {
-            first: layout.init()?,
+            init_pid: layout.init()?,
             layout,
             supervisor: Some(supervisor),
         })
@@ -82,13 +85,13 @@ impl Kubernetes {
     /// Attaches to the instance that `make k8s-up` started. It keeps running when this value is dropped.
     pub fn attach() -> Result<Self> {
         let layout = supervise::own_layout()?;
-        let running = layout.instance().is_ok_and(|instance| instance.alive());
+        let running = layout.instance().is_ok_and(|instance| instance.is_alive());
         ensure!(
             running && layout.ready().exists(),
             "no Kubernetes is running; `make k8s-up NODES=3` starts one"
         );
         Ok(Self {
-            first: layout.init()?,
+            init_pid: layout.init()?,
             layout,
             supervisor: None,
         })
@@ -107,12 +110,12 @@ impl Kubernetes {
     /// Builds a command that runs inside the instance, with its network, DNS and files, in the current folder.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
-        let target = self.first.to_string();
+        let target = self.init_pid.to_string();
         command.args(["--target", &target, "--net", "--mount", "--uts"]);
         if let Ok(folder) = std::env::current_dir() {
-            let mut there = OsString::from("--wdns=");
-            there.push(folder);
-            command.arg(there);
+            let mut working_directory = OsString::from("--wdns=");
+            working_directory.push(folder);
+            command.arg(working_directory);
         }
         command.arg(program.as_ref());
         command
@@ -130,8 +133,8 @@ impl Kubernetes {
     }
 
     /// Runs a program inside the instance.
-    pub fn exec<S: AsRef<OsStr>>(&self, words: &[S]) -> Result<Output> {
-        let (program, arguments) = words.split_first().context("no command was given")?;
+    pub fn exec<S: AsRef<OsStr>>(&self, command_line: &[S]) -> Result<Output> {
+        let (program, arguments) = command_line.split_first().context("no command was given")?;
         let mut command = self.command(program);
         command.args(arguments);
         output(&mut command, "")
@@ -168,7 +171,7 @@ impl Kubernetes {
     }
 
     /// Runs kubectl, which must succeed, and returns its output.
-    pub fn must(&self, arguments: &[&str]) -> Result<String> {
+    pub fn kubectl_ok(&self, arguments: &[&str]) -> Result<String> {
         let output = self.kubectl(arguments)?;
         ensure!(output.ok, "kubectl {arguments:?}: {}", output.stderr.trim());
         Ok(output.stdout)
@@ -176,7 +179,7 @@ impl Kubernetes {
 
     /// Reads objects: `get(&["pod", "a"])`.
     pub fn get(&self, arguments: &[&str]) -> Result<Value> {
-        let text = self.must(&[&["get", "--output=json"], arguments].concat())?;
+        let text = self.kubectl_ok(&[&["get", "--output=json"], arguments].concat())?;
         Ok(serde_json::from_str(&text)?)
     }
 
@@ -209,7 +212,7 @@ impl Kubernetes {
     /// Waits until a pod is ready, also one that does not exist yet.
     pub fn wait_pod(&self, namespace: &str, name: &str, limit: Duration) -> Result<()> {
         let path = "jsonpath={.status.conditions[?(@.type==\"Ready\")].status}";
-        let asked = [
+        let arguments = [
             "get",
             "pod",
             "--namespace",
@@ -219,7 +222,7 @@ impl Kubernetes {
             path,
         ];
         process::wait_for(&format!("pod {namespace}/{name}"), limit, || {
-            let output = self.kubectl(&asked)?;
+            let output = self.kubectl(&arguments)?;
             Ok((output.ok && output.stdout == "True").then_some(()))
         })
         .with_context(|| self.describe(namespace, name))
@@ -227,8 +230,8 @@ impl Kubernetes {
 
     /// Describes a pod with kubectl, for an error message.
     fn describe(&self, namespace: &str, name: &str) -> String {
-        let asked = ["describe", "pod", "--namespace", namespace, name];
-        match self.kubectl(&asked) {
+        let arguments = ["describe", "pod", "--namespace", namespace, name];
+        match self.kubectl(&arguments) {
             Ok(output) => output.stdout + &output.stderr,
             Err(error) => error.to_string(),
         }
@@ -256,9 +259,11 @@ impl Kubernetes {
         self.check_node(number)?;
         fs::write(self.layout.node_down(number), "")?;
         let running = self.layout.node_running(number);
-        process::wait_for(&format!("{} to end", node_name(number)), NODE, || {
-            Ok((!running.exists()).then_some(()))
-        })
+        process::wait_for(
+            &format!("{} to end", node_name(number)),
+            NODE_TIMEOUT,
+            || Ok((!running.exists()).then_some(())),
+        )
     }
 
     /// Restarts a crashed node with the contents of its disk. Does not wait until it is Ready.
@@ -267,9 +272,11 @@ impl Kubernetes {
         let down = self.layout.node_down(number);
         fs::remove_file(&down).with_context(|| format!("{} is up", node_name(number)))?;
         let running = self.layout.node_running(number);
-        process::wait_for(&format!("{} to start", node_name(number)), NODE, || {
-            Ok(running.exists().then_some(()))
-        })
+        process::wait_for(
+            &format!("{} to start", node_name(number)),
+            NODE_TIMEOUT,
+            || Ok(running.exists().then_some(())),
+        )
     }
 
     /// Partitions a node from the other nodes and the control plane. Its pods keep running.
@@ -302,7 +309,7 @@ impl Kubernetes {
     /// Whether a node has the condition Ready.
     pub fn node_ready(&self, number: usize) -> Result<bool> {
         let path = "jsonpath={.status.conditions[?(@.type==\"Ready\")].status}";
-        let state = self.must(&["get", "node", &node_name(number), "--output", path])?;
+        let state = self.kubectl_ok(&["get", "node", &node_name(number), "--output", path])?;
         Ok(state == "True")
     }
 
@@ -315,18 +322,18 @@ impl Kubernetes {
 impl Drop for Kubernetes {
     fn drop(&mut self) {
         if let Some(supervisor) = &mut self.supervisor {
-            end(supervisor, thread::panicking());
+            stop_supervisor(supervisor, thread::panicking());
         }
     }
 }
 
 /// Lets the supervisor clean up, and waits for it.
-fn end(supervisor: &mut Child, keep_logs: bool) {
+fn stop_supervisor(supervisor: &mut Child, keep_logs: bool) {
     if keep_logs {
         supervise::send_command(supervisor, KEEP_LOGS);
     }
     drop(supervisor.stdin.take());
-    let ended = process::wait_for("the supervisor to end", STOP, || {
+    let ended = process::wait_for("the supervisor to end", STOP_TIMEOUT, || {
         Ok(supervisor.try_wait()?.map(|_| ()))
     });
     if ended.is_err() {

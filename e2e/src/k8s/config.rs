@@ -7,13 +7,13 @@ use anyhow::{Context, Result};
 use crate::k8s::{
     binaries, certs, images,
     layout::{
-        API_PORT, CONTROL, Instance, LARGE_VOLUME_SIZE, Layout, PODS, Store, VOLUME_SIZE, VOLUMES,
-        node_address, node_name, node_pods,
+        API_PORT, CONTROL, Instance, LARGE_VOLUME_SIZE, Layout, POD_CIDR, Store, VOLUME_SIZE,
+        VOLUMES, node_address, node_name, node_pod_cidr,
     },
 };
 
 /// The components in the binary `node`.
-const PARTS: [&str; 6] = [
+const COMPONENTS: [&str; 6] = [
     "kube-apiserver",
     "kube-controller-manager",
     "kube-scheduler",
@@ -24,48 +24,55 @@ const PARTS: [&str; 6] = [
 /// Debian's folder for CNI plugins.
 pub const CNI: &str = "/usr/lib/cni";
 /// The `statfs` type of overlayfs, which cannot hold another overlay.
-const OVERLAY: u64 = 0x794c_7630;
+const OVERLAYFS_MAGIC: u64 = 0x794c_7630;
 
 /// Writes all that the instance's processes read.
 pub fn write(layout: &Layout, instance: &Instance) -> Result<()> {
     for name in ["bin", "pki", "logs", "images", "dns"] {
         fs::create_dir_all(layout.path(name))?;
     }
-    programs(layout, instance.store)?;
+    link_programs(layout, instance.store)?;
     certs::write(layout, instance.nodes)?;
+
     let server = format!("https://{CONTROL}:{API_PORT}");
     let admin = layout.kubeconfig();
     fs::write(&admin, kubeconfig(layout, "admin", &server)?)?;
-    for part in ["kube-controller-manager", "kube-scheduler", "kube-proxy"] {
+    for component in ["kube-controller-manager", "kube-scheduler", "kube-proxy"] {
         fs::write(
-            layout.kubeconfig_of(part),
-            kubeconfig(layout, part, &server)?,
+            layout.kubeconfig_of(component),
+            kubeconfig(layout, component, &server)?,
         )?;
     }
+
     fs::write(layout.path("dns/Corefile"), corefile(layout))?;
-    fs::write(layout.path("resolv.conf"), RESOLV)?;
+    fs::write(layout.path("resolv.conf"), RESOLV_CONF)?;
     // Nodes use the instance's DNS, which has no upstream: external names do not resolve.
     fs::write(layout.path("empty"), "")?;
-    fs::write(layout.path("objects.yaml"), objects(layout, instance.nodes))?;
+    fs::write(
+        layout.path("objects.yaml"),
+        initial_objects(layout, instance.nodes),
+    )?;
+
     images::pause(&binaries::folder().join("pause"))?.write(&layout.images().join("pause.tar"))?;
     for number in 1..=instance.nodes {
-        node(layout, instance, number)?;
+        write_node_files(layout, instance, number)?;
     }
     Ok(())
 }
 
 /// The name server and search path for commands that enter the instance from outside.
-const RESOLV: &str = "nameserver 10.99.0.1\n\
+const RESOLV_CONF: &str = "nameserver 10.99.0.1\n\
     search default.svc.cluster.local svc.cluster.local cluster.local\noptions ndots:5\n";
 
-fn programs(layout: &Layout, store: Store) -> Result<()> {
-    let (built, node) = (binaries::folder(), binaries::node()?);
+fn link_programs(layout: &Layout, store: Store) -> Result<()> {
+    let built = binaries::folder();
+    let node = binaries::node()?;
     let link = |to: &Path, name: &str| {
         let from = layout.program(name);
         symlink(to, &from).with_context(|| format!("no link {}", from.display()))
     };
-    for part in PARTS {
-        link(&node, part)?;
+    for component in COMPONENTS {
+        link(&node, component)?;
     }
     link(&built.join("dns"), "coredns")?;
     link(&built.join("helm"), "helm")?;
@@ -79,11 +86,12 @@ fn programs(layout: &Layout, store: Store) -> Result<()> {
 /// Builds a kubeconfig for `user` and `server`. It embeds the certificates, so that the file can be copied.
 pub fn kubeconfig(layout: &Layout, user: &str, server: &str) -> Result<String> {
     use base64::{Engine, prelude::BASE64_STANDARD};
-    let read = |name: &str, ending: &str| -> Result<String> {
-        Ok(BASE64_STANDARD.encode(fs::read(layout.pki(name, ending))?))
+    let read = |name: &str, extension: &str| -> Result<String> {
+        Ok(BASE64_STANDARD.encode(fs::read(layout.pki(name, extension))?))
     };
-    let (authority, certificate, key) =
-        (read("ca", "crt")?, read(user, "crt")?, read(user, "key")?);
+    let authority = read("ca", "crt")?;
+    let certificate = read(user, "crt")?;
+    let key = read(user, "key")?;
     Ok(format!(
         "apiVersion: v1
 kind: Config
@@ -105,12 +113,10 @@ users:
 
 /// The Corefile of kubeadm, without an upstream.
 fn corefile(layout: &Layout) -> String {
-    let pki = |name: &str, ending: &str| layout.pki(name, ending).display().to_string();
-    let (certificate, key, authority) = (
-        pki("coredns", "crt"),
-        pki("coredns", "key"),
-        pki("ca", "crt"),
-    );
+    let pki = |name: &str, extension: &str| layout.pki(name, extension).display().to_string();
+    let certificate = pki("coredns", "crt");
+    let key = pki("coredns", "key");
+    let authority = pki("ca", "crt");
     format!(
         ".:53 {{
     errors
@@ -132,7 +138,7 @@ fn corefile(layout: &Layout) -> String {
 }
 
 /// The default StorageClass, its volumes, and the permissions of CoreDNS.
-fn objects(layout: &Layout, nodes: usize) -> String {
+fn initial_objects(layout: &Layout, nodes: usize) -> String {
     let mut text = "apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
@@ -155,6 +161,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: coredns}
 subjects: [{apiGroup: rbac.authorization.k8s.io, kind: User, name: coredns}]
 "
     .to_owned();
+
     for number in 1..=nodes {
         let node = node_name(number);
         for volume in 1..=VOLUMES {
@@ -187,7 +194,7 @@ spec:
     text
 }
 
-fn node(layout: &Layout, instance: &Instance, number: usize) -> Result<()> {
+fn write_node_files(layout: &Layout, instance: &Instance, number: usize) -> Result<()> {
     let folder = layout.node(number);
     for name in ["cni", "containerd", "kubelet", "kubelet-lib"] {
         fs::create_dir_all(folder.join(name))?;
@@ -195,6 +202,7 @@ fn node(layout: &Layout, instance: &Instance, number: usize) -> Result<()> {
     for volume in 1..=VOLUMES {
         fs::create_dir_all(layout.volume(number, volume))?;
     }
+
     let name = node_name(number);
     let server = format!("https://{CONTROL}:{API_PORT}");
     fs::write(
@@ -203,23 +211,32 @@ fn node(layout: &Layout, instance: &Instance, number: usize) -> Result<()> {
     )?;
     fs::write(
         folder.join("kubelet.yaml"),
-        kubelet(layout, instance, number),
+        kubelet_config(layout, instance, number),
     )?;
-    fs::write(folder.join("kube-proxy.yaml"), proxy(layout, number))?;
-    fs::write(folder.join("containerd.toml"), containerd(layout, number)?)?;
-    fs::write(folder.join("cni/10-cairn.conflist"), network(number))?;
+    fs::write(
+        folder.join("kube-proxy.yaml"),
+        kube_proxy_config(layout, number),
+    )?;
+    fs::write(
+        folder.join("containerd.toml"),
+        containerd_config(layout, number)?,
+    )?;
+    fs::write(folder.join("cni/10-cairn.conflist"), cni_config(number))?;
     Ok(())
 }
 
-fn kubelet(layout: &Layout, instance: &Instance, number: usize) -> String {
+fn kubelet_config(layout: &Layout, instance: &Instance, number: usize) -> String {
     let name = node_name(number);
     let cgroup = instance.cgroup();
-    let pki = |name: &str, ending: &str| layout.pki(name, ending).display().to_string();
-    let (authority, certificate, key) = (pki("ca", "crt"), pki(&name, "crt"), pki(&name, "key"));
+    let pki = |name: &str, extension: &str| layout.pki(name, extension).display().to_string();
+    let authority = pki("ca", "crt");
+    let certificate = pki(&name, "crt");
+    let key = pki(&name, "key");
     let socket = layout.socket(number);
     let logs = layout.logs().join(format!("{name}-pods"));
     let plugins = layout.node(number).join("plugins");
     let empty = layout.path("empty");
+
     format!(
         "apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
@@ -255,7 +272,7 @@ evictionHard: {{memory.available: 100Mi, nodefs.available: 1%, imagefs.available
 }
 
 /// The conntrack sysctls belong to the host. Zeros keep kube-proxy from changing them.
-fn proxy(layout: &Layout, number: usize) -> String {
+fn kube_proxy_config(layout: &Layout, number: usize) -> String {
     let name = node_name(number);
     let kubeconfig = layout.kubeconfig_of("kube-proxy");
     format!(
@@ -264,7 +281,7 @@ kind: KubeProxyConfiguration
 mode: nftables
 clientConnection: {{kubeconfig: {}}}
 hostnameOverride: {name}
-clusterCIDR: {PODS}
+clusterCIDR: {POD_CIDR}
 detectLocalMode: ClusterCIDR
 oomScoreAdj: 0
 conntrack: {{maxPerCore: 0, min: 0, tcpEstablishedTimeout: 0s, tcpCloseWaitTimeout: 0s}}
@@ -275,15 +292,16 @@ conntrack: {{maxPerCore: 0, min: 0, tcpEstablishedTimeout: 0s, tcpCloseWaitTimeo
 
 /// Runtime state is in the node's own /run, so a crash loses it as a power failure does. The configuration does not
 /// lower OOM scores, because root may not do that without CAP_SYS_RESOURCE.
-fn containerd(layout: &Layout, number: usize) -> Result<String> {
+fn containerd_config(layout: &Layout, number: usize) -> Result<String> {
     let folder = layout.node(number);
     let show = |name: &str| folder.join(name).display().to_string();
     let kind = rustix::fs::statfs(layout.root())?.f_type as u64;
-    let snapshotter = if kind == OVERLAY {
+    let snapshotter = if kind == OVERLAYFS_MAGIC {
         "native"
     } else {
         "overlayfs"
     };
+
     Ok(format!(
         "version = 2
 root = \"{root}\"
@@ -321,8 +339,8 @@ conf_dir = \"{cni}\"
 }
 
 /// The allocated addresses are in the node's /run too.
-fn network(number: usize) -> String {
-    let subnet = node_pods(number);
+fn cni_config(number: usize) -> String {
+    let subnet = node_pod_cidr(number);
     format!(
         r#"{{
   "cniVersion": "0.4.0",
@@ -347,9 +365,10 @@ fn network(number: usize) -> String {
 /// `address`.
 pub fn apiserver(layout: &Layout, stores: &str, address: (&str, u16)) -> Vec<String> {
     let (host, port) = address;
-    let pki = |flag: &str, name: &str, ending: &str| {
-        format!("--{flag}={}", layout.pki(name, ending).display())
+    let pki = |flag: &str, name: &str, extension: &str| {
+        format!("--{flag}={}", layout.pki(name, extension).display())
     };
+
     vec![
         format!("--etcd-servers={stores}"),
         format!("--bind-address={host}"),
@@ -366,7 +385,7 @@ pub fn apiserver(layout: &Layout, stores: &str, address: (&str, u16)) -> Vec<Str
         "--service-account-issuer=https://kubernetes.default.svc".to_owned(),
         format!(
             "--service-cluster-ip-range={}",
-            crate::k8s::layout::SERVICES
+            crate::k8s::layout::SERVICE_CIDR
         ),
         "--kubelet-preferred-address-types=InternalIP".to_owned(),
         "--authorization-mode=Node,RBAC".to_owned(),
@@ -379,8 +398,8 @@ pub fn apiserver(layout: &Layout, stores: &str, address: (&str, u16)) -> Vec<Str
 
 /// The arguments of kube-controller-manager. It detects a failed node sooner than by default, to speed up crash tests.
 pub fn controller_manager(layout: &Layout) -> Vec<String> {
-    let pki = |flag: &str, name: &str, ending: &str| {
-        format!("--{flag}={}", layout.pki(name, ending).display())
+    let pki = |flag: &str, name: &str, extension: &str| {
+        format!("--{flag}={}", layout.pki(name, extension).display())
     };
     let kubeconfig = layout.kubeconfig_of("kube-controller-manager");
     vec![
@@ -425,7 +444,8 @@ pub fn store(layout: &Layout) -> Vec<String> {
 
 /// The arguments of kubelet.
 pub fn kubelet_arguments(layout: &Layout, number: usize) -> Vec<String> {
-    let (name, folder) = (node_name(number), layout.node(number));
+    let name = node_name(number);
+    let folder = layout.node(number);
     vec![
         format!("--config={}", folder.join("kubelet.yaml").display()),
         format!("--kubeconfig={}", layout.kubeconfig_of(&name).display()),

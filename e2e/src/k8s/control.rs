@@ -17,21 +17,21 @@ use anyhow::{Context, Result, bail};
 use crate::k8s::{
     config,
     layout::{
-        API_PORT, CONTROL, Instance, Layout, NOWHERE, SERVICES, bridge_link, node_address,
-        node_link, node_name, node_pods,
+        API_PORT, BLACKHOLE_GATEWAY, CONTROL, Instance, Layout, SERVICE_CIDR, bridge_link,
+        node_address, node_mac, node_name, node_pod_cidr,
     },
     machine,
-    process::{self, Daemons, STEP, command, run},
+    process::{self, Daemons, POLL_INTERVAL, command, run},
 };
 
 /// Timeout for one startup step on a busy machine.
-const START: Duration = Duration::from_secs(240);
+const START_TIMEOUT: Duration = Duration::from_secs(240);
 /// Timeout for the init process of a node to appear.
-const NODE: Duration = Duration::from_secs(30);
+const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the readiness check of CoreDNS.
-const ANSWER: Duration = Duration::from_secs(2);
+const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The MAC address of the bridge, which would otherwise change with its links.
-const LINK: &str = "02:00:0a:63:00:01";
+const BRIDGE_MAC: &str = "02:00:0a:63:00:01";
 
 struct Control {
     layout: Layout,
@@ -55,38 +55,44 @@ pub fn control(root: &Path) -> Result<()> {
     control.start()?;
     loop {
         control.tick()?;
-        thread::sleep(STEP);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
 impl Control {
     fn start(&mut self) -> Result<()> {
         machine::become_machine(&self.layout, "control")?;
-        self.connect()?;
+        self.create_bridge()?;
+
         self.spawn("store", config::store(&self.layout))?;
         self.tick()?;
-        self.wait("the store", |_| Ok(listens("127.0.0.1:2379")))?;
-        let everywhere = ("0.0.0.0", API_PORT);
-        let api = config::apiserver(&self.layout, "http://127.0.0.1:2379", everywhere);
+        self.wait("the store", |_| Ok(is_listening("127.0.0.1:2379")))?;
+
+        let any_address = ("0.0.0.0", API_PORT);
+        let api = config::apiserver(&self.layout, "http://127.0.0.1:2379", any_address);
         self.spawn("kube-apiserver", api)?;
         self.wait("kube-apiserver", |control| {
             // kubectl is expensive, so run it only once the port is open.
-            Ok(listens("127.0.0.1:6443") && control.kubectl(&["get", "--raw=/readyz"]).is_ok())
+            Ok(
+                is_listening("127.0.0.1:6443")
+                    && control.kubectl(&["get", "--raw=/readyz"]).is_ok(),
+            )
         })?;
         fs::write(self.layout.api_ready(), "")?;
-        self.start_the_rest()?;
-        self.wait("all nodes", Self::nodes_ready)?;
+
+        self.start_controllers()?;
+        self.wait("all nodes", Self::are_nodes_ready)?;
         self.wait("the first service account", |control| {
             Ok(control
                 .kubectl(&["get", "serviceaccount", "default"])
                 .is_ok())
         })?;
-        self.wait("CoreDNS", |_| Ok(dns_ready()))?;
+        self.wait("CoreDNS", |_| Ok(is_dns_ready()))?;
         fs::write(self.layout.ready(), "")?;
         Ok(())
     }
 
-    fn start_the_rest(&mut self) -> Result<()> {
+    fn start_controllers(&mut self) -> Result<()> {
         let manager = config::controller_manager(&self.layout);
         self.spawn("kube-controller-manager", manager)?;
         self.spawn("kube-scheduler", config::scheduler(&self.layout))?;
@@ -101,17 +107,20 @@ impl Control {
     }
 
     /// Creates the bridge between the nodes. It has no link to the host's network.
-    fn connect(&self) -> Result<()> {
+    fn create_bridge(&self) -> Result<()> {
         run(
             "ip",
-            &["link", "add", "cl0", "address", LINK, "type", "bridge"],
+            &[
+                "link", "add", "cl0", "address", BRIDGE_MAC, "type", "bridge",
+            ],
         )?;
         let address = format!("{CONTROL}/24");
         run("ip", &["addr", "add", &address, "dev", "cl0"])?;
         run("ip", &["link", "set", "cl0", "up"])?;
-        run("ip", &["route", "add", "default", "via", NOWHERE])?;
+        run("ip", &["route", "add", "default", "via", BLACKHOLE_GATEWAY])?;
         for number in 1..=self.instance.nodes {
-            let (pods, node) = (node_pods(number), node_address(number));
+            let pods = node_pod_cidr(number);
+            let node = node_address(number);
             run("ip", &["route", "add", &pods, "via", &node])?;
         }
         Ok(())
@@ -138,16 +147,16 @@ impl Control {
     }
 
     /// Waits for a startup step, and reports when it is done.
-    fn wait(&mut self, what: &str, done: impl Fn(&Self) -> Result<bool>) -> Result<()> {
-        process::wait_for(what, START, || {
+    fn wait(&mut self, what: &str, is_done: impl Fn(&Self) -> Result<bool>) -> Result<()> {
+        process::wait_for(what, START_TIMEOUT, || {
             self.tick()?;
-            Ok(done(self)?.then_some(()))
+            Ok(is_done(self)?.then_some(()))
         })?;
         println!("{:6.1} s  {what}", self.began.elapsed().as_secs_f32());
         Ok(())
     }
 
-    fn nodes_ready(&self) -> Result<bool> {
+    fn are_nodes_ready(&self) -> Result<bool> {
         let path = "jsonpath={.items[*].status.conditions[?(@.type==\"Ready\")].status}";
         let states = self.kubectl(&["get", "nodes", "--output", path])?;
         let ready = states.split_whitespace().filter(|&state| state == "True");
@@ -157,10 +166,7 @@ impl Control {
     /// Checks which processes exited, and starts or stops nodes as requested.
     fn tick(&mut self) -> Result<()> {
         for ended in self.daemons.reap()? {
-            let all = 1..=self.instance.nodes;
-            let node = all
-                .into_iter()
-                .find(|&number| node_name(number) == ended.name);
+            let node = (1..=self.instance.nodes).find(|&number| node_name(number) == ended.name);
             match node {
                 Some(number) if self.layout.node_down(number).exists() => {
                     self.nodes.remove(&number);
@@ -170,11 +176,12 @@ impl Control {
                 _ => return Err(self.daemons.exit_error(&ended)),
             }
         }
+
         for number in 1..=self.instance.nodes {
-            let down = self.layout.node_down(number).exists();
-            match (down, self.nodes.get(&number)) {
+            let is_down = self.layout.node_down(number).exists();
+            match (is_down, self.nodes.get(&number)) {
                 // This kills all processes of the node at once. Only its disk remains.
-                (true, Some(&first)) => process::kill(first),
+                (true, Some(&init_pid)) => process::kill(init_pid),
                 (false, None) => self.start_node(number)?,
                 _ => {}
             }
@@ -186,25 +193,28 @@ impl Control {
         let mut unshare = namespaces()?;
         unshare.args(["node", "--number", &number.to_string(), "--dir"]);
         unshare.arg(self.layout.root());
-        let outer = self.daemons.spawn(&node_name(number), unshare)?;
-        let first = process::wait_for("a node's first process", NODE, || {
-            Ok(process::children(outer).first().copied())
+        let unshare_pid = self.daemons.spawn(&node_name(number), unshare)?;
+        let init_pid = process::wait_for("a node's first process", NODE_TIMEOUT, || {
+            Ok(process::children(unshare_pid).first().copied())
         })?;
-        self.link(number, first)?;
-        self.nodes.insert(number, first);
+
+        self.link(number, init_pid)?;
+        self.nodes.insert(number, init_pid);
         fs::write(self.layout.node_running(number), "")?;
         self.reroute()
     }
 
     /// Gives a node its link to the bridge.
-    fn link(&self, number: usize, first: u32) -> Result<()> {
-        let (name, address, first) = (bridge_link(number), node_link(number), first.to_string());
+    fn link(&self, number: usize, init_pid: u32) -> Result<()> {
+        let name = bridge_link(number);
+        let address = node_mac(number);
+        let init_pid = init_pid.to_string();
         // The kernel may not have removed the link of a crashed node yet.
         let _ = run("ip", &["link", "del", &name]);
         let pair = ["link", "add", &name, "type", "veth", "peer", "name", "eth0"];
         run(
             "ip",
-            &[&pair[..], &["address", &address, "netns", &first]].concat(),
+            &[&pair[..], &["address", &address, "netns", &init_pid]].concat(),
         )?;
         run("ip", &["link", "set", &name, "master", "cl0", "up"])?;
         Ok(())
@@ -215,7 +225,7 @@ impl Control {
     fn reroute(&self) -> Result<()> {
         if let Some((&number, _)) = self.nodes.first_key_value() {
             let node = node_address(number);
-            run("ip", &["route", "replace", SERVICES, "via", &node])?;
+            run("ip", &["route", "replace", SERVICE_CIDR, "via", &node])?;
         }
         Ok(())
     }
@@ -224,32 +234,35 @@ impl Control {
 /// Builds a command that runs this program in new namespaces. Their processes die with their init process, which dies
 /// with `unshare`.
 pub fn namespaces() -> Result<Command> {
-    let own = std::env::current_exe().context("where is this program?")?;
-    if !own.exists() {
-        bail!("{} was replaced while it ran; start again", own.display());
+    let program = std::env::current_exe().context("where is this program?")?;
+    if !program.exists() {
+        bail!(
+            "{} was replaced while it ran; start again",
+            program.display()
+        );
     }
     let mut unshare = command("setpriv");
     // Otherwise it would keep running after its parent is killed.
     unshare.args(["--pdeathsig", "KILL", "unshare"]);
     unshare.args(["--net", "--mount", "--pid", "--ipc", "--uts", "--fork"]);
     unshare.args(["--mount-proc", "--kill-child=KILL", "--"]);
-    unshare.arg(own);
+    unshare.arg(program);
     Ok(unshare)
 }
 
-fn listens(address: &str) -> bool {
+fn is_listening(address: &str) -> bool {
     TcpStream::connect(address).is_ok()
 }
 
-fn dns_ready() -> bool {
-    let ask = || -> Result<bool> {
+fn is_dns_ready() -> bool {
+    let probe = || -> Result<bool> {
         let address: SocketAddr = format!("{CONTROL}:8181").parse()?;
-        let mut stream = TcpStream::connect_timeout(&address, ANSWER)?;
-        stream.set_read_timeout(Some(ANSWER))?;
+        let mut stream = TcpStream::connect_timeout(&address, DNS_TIMEOUT)?;
+        stream.set_read_timeout(Some(DNS_TIMEOUT))?;
         stream.write_all(b"GET /ready HTTP/1.0\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer.split(' ').nth(1) == Some("200"))
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok(response.split(' ').nth(1) == Some("200"))
     };
-    ask().unwrap_or(false)
+    probe().unwrap_or(false)
 }

@@ -30,13 +30,17 @@ impl Architecture {
 
     /// Reads `e_machine` in the header of a program.
     pub fn of(binary: &Path) -> Result<Self> {
+        // The values of `e_machine`, which is the last field of these bytes.
+        const EM_X86_64: u8 = 62;
+        const EM_AARCH64: u8 = 183;
+
         let mut header = [0; 20];
         File::open(binary)
             .and_then(|mut file| file.read_exact(&mut header))
             .with_context(|| format!("no {} to put into an image", binary.display()))?;
         match header {
-            [0x7f, b'E', b'L', b'F', .., 62, 0] => Ok(Self::Amd64),
-            [0x7f, b'E', b'L', b'F', .., 183, 0] => Ok(Self::Arm64),
+            [0x7f, b'E', b'L', b'F', .., EM_X86_64, 0] => Ok(Self::Amd64),
+            [0x7f, b'E', b'L', b'F', .., EM_AARCH64, 0] => Ok(Self::Arm64),
             _ => bail!("{} is no program for amd64 or arm64", binary.display()),
         }
     }
@@ -71,11 +75,12 @@ fn native_libraries(binary: &Path) -> Result<BTreeMap<String, PathBuf>> {
     let text = String::from_utf8_lossy(&output.stdout);
     // A static program names none, for which ldd fails.
     if !output.status.success() {
-        let complaint = String::from_utf8_lossy(&output.stderr);
-        let fixed = complaint.contains("not a dynamic executable");
-        ensure!(fixed, "ldd {}: {complaint}", binary.display());
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let is_static = errors.contains("not a dynamic executable");
+        ensure!(is_static, "ldd {}: {errors}", binary.display());
         return Ok(BTreeMap::new());
     }
+
     let mut found = BTreeMap::new();
     for line in text.lines() {
         ensure!(
@@ -101,8 +106,8 @@ fn foreign_libraries(binary: &Path, folder: &Path) -> Result<BTreeMap<String, Pa
         )?;
         for needed in headers.lines().filter_map(needed_file) {
             // The loader is named by its path. It looks for libraries in /lib.
-            let inside = Path::new("/lib").join(needed);
-            let source = folder.join(inside.file_name().unwrap_or_default());
+            let image_path = Path::new("/lib").join(needed);
+            let source = folder.join(image_path.file_name().unwrap_or_default());
             ensure!(
                 source.exists(),
                 "{} needs {}; install the cross compiler for its architecture",
@@ -110,7 +115,7 @@ fn foreign_libraries(binary: &Path, folder: &Path) -> Result<BTreeMap<String, Pa
                 source.display()
             );
             if found
-                .insert(inside.display().to_string(), source.clone())
+                .insert(image_path.display().to_string(), source.clone())
                 .is_none()
             {
                 unread.push(source);
@@ -134,7 +139,7 @@ mod tests {
 
     /// The way for other architectures is tried with this machine's own libraries.
     #[test]
-    fn readelf_finds_the_libraries_that_ldd_finds() {
+    fn readelf_and_ldd_find_same_libraries() {
         let shell = Path::new("/bin/bash");
         assert_eq!(Architecture::of(shell).unwrap(), Architecture::NATIVE);
         let native = native_libraries(shell).unwrap();

@@ -19,7 +19,7 @@ use crate::{
         elf::{self, Architecture},
         process,
     },
-    server::tool_for,
+    tools::tool_for,
 };
 
 /// The superuser.
@@ -31,16 +31,16 @@ const PASSWD: &str = "root:x:0:0:root:/root:/sbin/nologin\n\
     nonroot:x:65532:65532:nonroot:/home/nonroot:/sbin/nologin\n";
 /// See [`PASSWD`].
 const GROUP: &str = "root:x:0:\nnonroot:x:65532:\n";
-/// Where etcd's image begins, and its data lies when nothing else is said.
+/// The working directory of etcd's image, and so the default place of its data.
 const ETCD_FOLDER: &str = "/var/lib/etcd";
 /// The public CAs. Backups need them to reach an object store.
 const CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
 /// Names are looked for in files and in DNS.
 const NSSWITCH: &str = "hosts: files dns\n";
-/// Images are written in the same moment.
+/// A fixed creation time, so that archives are reproducible.
 const CREATED: &str = "1970-01-01T00:00:00Z";
 /// Programs are large, and an image is made often and sent nowhere: little effort.
-const EFFORT: Compression = Compression::fast();
+const COMPRESSION: Compression = Compression::fast();
 
 /// One file of an image, at its absolute path.
 #[derive(Clone, Debug)]
@@ -67,7 +67,7 @@ pub struct Image {
     entries: BTreeMap<String, Entry>,
 }
 
-/// The server's: `cairn`, and `etcd` as a link to it. All else is as in etcd's own image, which manifests
+/// The server's image: `cairn`, and `etcd` as a link to it. All else is as in etcd's own image, which manifests
 /// and probes count on: its tools, its user, its folder, and a command that arguments replace.
 pub fn cairn(binary: &Path) -> Result<Image> {
     let mut image = Image::new("cairn.test/cairn", env!("CARGO_PKG_VERSION"), ROOT);
@@ -77,17 +77,18 @@ pub fn cairn(binary: &Path) -> Result<Image> {
         let built = tool_for(tool, image.architecture);
         image.program(&format!("/usr/local/bin/{tool}"), &built)?;
     }
-    let authorities = fs::read_to_string(CA_BUNDLE);
-    let authorities =
-        authorities.context("no CA bundle; install the Debian package ca-certificates")?;
+
+    let authorities = fs::read_to_string(CA_BUNDLE)
+        .context("no CA bundle; install the Debian package ca-certificates")?;
     image.add(CA_BUNDLE, Entry::Text(authorities));
+
     image.add(ETCD_FOLDER, Entry::Scratch);
     ETCD_FOLDER.clone_into(&mut image.folder);
     image.command = vec!["/usr/local/bin/etcd".to_owned()];
     Ok(image)
 }
 
-/// The operator's.
+/// The operator's image.
 pub fn operator(binary: &Path) -> Result<Image> {
     let mut image = Image::new(
         "cairn.test/cairn-operator",
@@ -123,7 +124,7 @@ pub(crate) fn pause(binary: &Path) -> Result<Image> {
 }
 
 impl Image {
-    /// An empty one, whose processes run as `user`.
+    /// An empty image, whose processes run as `user`.
     pub fn new(name: &str, tag: &str, user: u32) -> Self {
         let mut image = Self {
             name: name.to_owned(),
@@ -142,12 +143,12 @@ impl Image {
         image
     }
 
-    /// By which name nodes know it.
+    /// Its name and tag.
     pub fn reference(&self) -> String {
         format!("{}:{}", self.name, self.tag)
     }
 
-    /// What it runs, with what else is said as arguments.
+    /// Sets the entrypoint.
     pub fn entrypoint(&mut self, command: &[&str]) {
         self.entrypoint = command.iter().map(|&word| word.to_owned()).collect();
     }
@@ -160,23 +161,22 @@ impl Image {
     /// Adds a program with the shared libraries that it names. The image gets the architecture of the program.
     pub fn program(&mut self, path: &str, binary: &Path) -> Result<()> {
         self.architecture = Architecture::of(binary)?;
-        for (inside, library) in elf::libraries(binary)? {
-            self.add(&inside, Entry::Program(library));
+        for (image_path, library) in elf::libraries(binary)? {
+            self.add(&image_path, Entry::Program(library));
         }
         self.add(path, Entry::Program(binary.to_owned()));
         Ok(())
     }
 
-    /// Writes the archive to `path`, which either has the whole of it afterwards or what was
-    /// there before.
+    /// Writes the archive to `path` atomically.
     pub fn write(&self, path: &Path) -> Result<()> {
         let folder = path.parent().context("the archive's path has no folder")?;
         fs::create_dir_all(folder)?;
         let layer = tempfile::NamedTempFile::new_in(folder)?;
-        let (digest, content) = self.write_layer(layer.as_file())?;
-        let size = layer.as_file().metadata()?.len();
+        let (layer_digest, content_digest) = self.write_layer(layer.as_file())?;
+        let layer_size = layer.as_file().metadata()?.len();
 
-        let config = serde_json::to_vec(&self.config(&content))?;
+        let config = serde_json::to_vec(&self.config(&content_digest))?;
         let config_digest = hex::encode(Sha256::digest(&config));
         let manifest = serde_json::to_vec(&json!({
             "schemaVersion": 2,
@@ -188,8 +188,8 @@ impl Image {
             },
             "layers": [{
                 "mediaType": "application/vnd.oci.image.layer.v1.tar+gzip",
-                "digest": format!("sha256:{digest}"),
-                "size": size,
+                "digest": format!("sha256:{layer_digest}"),
+                "size": layer_size,
             }],
         }))?;
         let manifest_digest = hex::encode(Sha256::digest(&manifest));
@@ -202,9 +202,10 @@ impl Image {
         append(&mut tar, "index.json", &index)?;
         append(&mut tar, &blob(&manifest_digest), &manifest)?;
         append(&mut tar, &blob(&config_digest), &config)?;
-        let mut header = header(tar::EntryType::Regular, 0o644, size);
-        tar.append_data(&mut header, blob(&digest), File::open(layer.path())?)?;
+        let mut header = header(tar::EntryType::Regular, 0o644, layer_size);
+        tar.append_data(&mut header, blob(&layer_digest), File::open(layer.path())?)?;
         tar.into_inner()?.flush()?;
+
         // Temporary files are their owner's only.
         fs::set_permissions(archive.path(), fs::Permissions::from_mode(0o644))?;
         archive.persist(path)?;
@@ -246,10 +247,10 @@ impl Image {
         })
     }
 
-    /// Writes the layer, compressed; gives its digest and that of its content.
+    /// Writes the layer, compressed. Returns its digest, and that of its uncompressed content.
     fn write_layer(&self, file: &File) -> Result<(String, String)> {
-        let compressed = Hashed::new(BufWriter::new(file));
-        let content = Hashed::new(GzEncoder::new(compressed, EFFORT));
+        let compressed = HashingWriter::new(BufWriter::new(file));
+        let content = HashingWriter::new(GzEncoder::new(compressed, COMPRESSION));
         let mut tar = tar::Builder::new(content);
         for folder in self.folders() {
             let mut header = header(tar::EntryType::Directory, 0o755, 0);
@@ -258,6 +259,7 @@ impl Image {
         for (path, entry) in &self.entries {
             append_entry(&mut tar, path.trim_start_matches('/'), entry)?;
         }
+
         let (content, encoder) = tar.into_inner()?.finish();
         let (digest, mut file) = encoder.finish()?.finish();
         file.flush()?;
@@ -268,9 +270,9 @@ impl Image {
     fn folders(&self) -> BTreeSet<String> {
         let mut folders = BTreeSet::new();
         for path in self.entries.keys() {
-            for above in Path::new(path.trim_start_matches('/')).ancestors().skip(1) {
-                if !above.as_os_str().is_empty() {
-                    folders.insert(above.display().to_string());
+            for ancestor in Path::new(path.trim_start_matches('/')).ancestors().skip(1) {
+                if !ancestor.as_os_str().is_empty() {
+                    folders.insert(ancestor.display().to_string());
                 }
             }
         }
@@ -319,13 +321,13 @@ fn header(kind: tar::EntryType, mode: u32, size: u64) -> tar::Header {
     header
 }
 
-/// Hashes what goes through.
-struct Hashed<W> {
+/// Hashes all bytes that are written to it.
+struct HashingWriter<W> {
     inner: W,
     hash: Sha256,
 }
 
-impl<W> Hashed<W> {
+impl<W> HashingWriter<W> {
     fn new(inner: W) -> Self {
         let hash = Sha256::new();
         Self { inner, hash }
@@ -336,7 +338,7 @@ impl<W> Hashed<W> {
     }
 }
 
-impl<W: Write> Write for Hashed<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(bytes)?;
         self.hash.update(&bytes[..written]);
@@ -372,9 +374,10 @@ mod tests {
     }
 
     #[test]
-    fn the_same_input_gives_the_same_bytes() {
+    fn same_input_gives_same_bytes() {
         let folder = tempfile::tempdir().unwrap();
-        let (first, second) = (folder.path().join("a/1.tar"), folder.path().join("b/2.tar"));
+        let first = folder.path().join("a/1.tar");
+        let second = folder.path().join("b/2.tar");
         sample().write(&first).unwrap();
         sample().write(&second).unwrap();
         let bytes = fs::read(&first).unwrap();
@@ -388,7 +391,7 @@ mod tests {
 
     /// Follows the digests from the index to the files, as an import does.
     #[test]
-    fn digests_lead_to_the_files() {
+    fn digests_lead_from_index_to_files() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("image.tar");
         sample().write(&path).unwrap();
@@ -401,6 +404,7 @@ mod tests {
             assert_eq!(descriptor["size"], content.len());
             content.clone()
         };
+
         let json = |bytes: &[u8]| serde_json::from_slice::<serde_json::Value>(bytes).unwrap();
         let index = json(&files["index.json"]);
         let manifest = json(&blob(&index["manifests"][0]));
@@ -436,7 +440,8 @@ mod tests {
             }
             names.push(name);
         }
-        for wanted in [
+
+        for expected in [
             "bin/sh",
             "usr/local/bin/again",
             "etc/passwd",
@@ -444,8 +449,8 @@ mod tests {
             "usr/local/bin/",
         ] {
             assert!(
-                names.iter().any(|name| name == wanted),
-                "no {wanted}: {names:?}"
+                names.iter().any(|name| name == expected),
+                "no {expected}: {names:?}"
             );
         }
         assert!(
@@ -455,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_program_is_named() {
+    fn missing_program_is_named_in_error() {
         let mut image = sample();
         let missing = image
             .program("/bin/x", Path::new("/nowhere/x"))

@@ -13,13 +13,13 @@ use crate::k8s::{cgroups, process};
 /// The address of the control plane.
 pub const CONTROL: &str = "10.99.0.1";
 /// An unused address: the default route, which drops external traffic.
-pub const NOWHERE: &str = "10.99.0.254";
+pub const BLACKHOLE_GATEWAY: &str = "10.99.0.254";
 /// The address range of Services.
-pub const SERVICES: &str = "10.96.0.0/16";
+pub const SERVICE_CIDR: &str = "10.96.0.0/16";
 /// The address of the Service `kubernetes`.
-pub const FIRST_SERVICE: &str = "10.96.0.1";
+pub const API_SERVICE_ADDRESS: &str = "10.96.0.1";
 /// The address range of pods.
-pub const PODS: &str = "10.244.0.0/16";
+pub const POD_CIDR: &str = "10.244.0.0/16";
 /// Where kube-apiserver listens.
 pub const API_PORT: u16 = 6443;
 /// The number of volumes on each node.
@@ -48,10 +48,10 @@ impl Store {
     ///
     /// # Errors
     /// If it has any other value.
-    pub fn wanted() -> Result<Self> {
-        let wanted = std::env::var("CAIRN_STORE").unwrap_or_else(|_| "cairn".to_owned());
-        <Self as clap::ValueEnum>::from_str(&wanted, false)
-            .map_err(|_| anyhow!("CAIRN_STORE={wanted}: use cairn or etcd"))
+    pub fn from_env() -> Result<Self> {
+        let name = std::env::var("CAIRN_STORE").unwrap_or_else(|_| "cairn".to_owned());
+        <Self as clap::ValueEnum>::from_str(&name, false)
+            .map_err(|_| anyhow!("CAIRN_STORE={name}: use cairn or etcd"))
     }
 }
 
@@ -75,7 +75,7 @@ impl Instance {
     }
 
     /// Whether its supervisor is running.
-    pub fn alive(&self) -> bool {
+    pub fn is_alive(&self) -> bool {
         process::start_time(self.supervisor) == Some(self.since)
     }
 }
@@ -136,13 +136,13 @@ impl Layout {
     }
 
     /// The kubeconfig of a component.
-    pub fn kubeconfig_of(&self, part: &str) -> PathBuf {
-        self.path("pki").join(format!("{part}.kubeconfig"))
+    pub fn kubeconfig_of(&self, component: &str) -> PathBuf {
+        self.path("pki").join(format!("{component}.kubeconfig"))
     }
 
     /// A certificate (`crt`) or key (`key`).
-    pub fn pki(&self, name: &str, ending: &str) -> PathBuf {
-        self.path("pki").join(format!("{name}.{ending}"))
+    pub fn pki(&self, name: &str, extension: &str) -> PathBuf {
+        self.path("pki").join(format!("{name}.{extension}"))
     }
 
     /// A file that exists once everything is up.
@@ -228,12 +228,12 @@ pub fn node_address(number: usize) -> String {
 }
 
 /// The addresses of its pods.
-pub fn node_pods(number: usize) -> String {
+pub fn node_pod_cidr(number: usize) -> String {
     format!("10.244.{number}.0/24")
 }
 
 /// The MAC address of the node's link. It survives a crash, so that the ARP tables of the others stay valid.
-pub fn node_link(number: usize) -> String {
+pub fn node_mac(number: usize) -> String {
     format!("02:00:0a:63:00:{:02x}", 10 + number)
 }
 

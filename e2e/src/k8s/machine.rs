@@ -8,9 +8,9 @@ use anyhow::{Context, Result};
 use crate::k8s::{layout::Layout, process::run};
 
 /// Folders with fixed paths that Kubernetes writes to. They get an overlay, so that nothing reaches the host.
-const WRITTEN: [&str; 2] = ["/var", "/etc"];
+const OVERLAID_FOLDERS: [&str; 2] = ["/var", "/etc"];
 /// Keeps the instance's folder reachable while an overlay is mounted above it.
-const ASIDE: &str = "/run/instance";
+const TEMPORARY_MOUNT: &str = "/run/instance";
 
 /// Gives this process its own host name, folders and loopback interface.
 pub fn become_machine(layout: &Layout, name: &str) -> Result<()> {
@@ -18,9 +18,10 @@ pub fn become_machine(layout: &Layout, name: &str) -> Result<()> {
     // Mounts of kubelet must propagate to the containers.
     run("mount", &["--make-rshared", "/"])?;
     run("mount", &["-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run"])?;
-    for folder in WRITTEN {
-        cover(layout, folder)?;
+    for folder in OVERLAID_FOLDERS {
+        mount_overlay(layout, folder)?;
     }
+
     let resolver = Path::new("/etc/resolv.conf");
     // It may be a link into the host's /run.
     let _ = fs::remove_file(resolver);
@@ -30,14 +31,16 @@ pub fn become_machine(layout: &Layout, name: &str) -> Result<()> {
 }
 
 /// Mounts an in-memory overlay on `folder`.
-fn cover(layout: &Layout, folder: &str) -> Result<()> {
+fn mount_overlay(layout: &Layout, folder: &str) -> Result<()> {
     let root = layout.root().display().to_string();
-    let hidden = layout.root().starts_with(folder);
-    if hidden {
-        fs::create_dir_all(ASIDE)?;
-        run("mount", &["--bind", &root, ASIDE])?;
+    let hides_instance = layout.root().starts_with(folder);
+    if hides_instance {
+        fs::create_dir_all(TEMPORARY_MOUNT)?;
+        run("mount", &["--bind", &root, TEMPORARY_MOUNT])?;
     }
-    let (upper, work) = (format!("/run/upper{folder}"), format!("/run/work{folder}"));
+
+    let upper = format!("/run/upper{folder}");
+    let work = format!("/run/work{folder}");
     fs::create_dir_all(&upper)?;
     fs::create_dir_all(&work)?;
     let options = format!("lowerdir={folder},upperdir={upper},workdir={work}");
@@ -45,9 +48,10 @@ fn cover(layout: &Layout, folder: &str) -> Result<()> {
         "mount",
         &["-t", "overlay", "-o", &options, "overlay", folder],
     )?;
-    if hidden {
-        run("mount", &["--bind", ASIDE, &root])?;
-        run("umount", &[ASIDE])?;
+
+    if hides_instance {
+        run("mount", &["--bind", TEMPORARY_MOUNT, &root])?;
+        run("umount", &[TEMPORARY_MOUNT])?;
     }
     Ok(())
 }

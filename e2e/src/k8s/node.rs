@@ -12,17 +12,17 @@ use anyhow::{Context, Result};
 
 use crate::k8s::{
     config,
-    layout::{Layout, NOWHERE, node_address, node_name, node_pods},
+    layout::{BLACKHOLE_GATEWAY, Layout, node_address, node_name, node_pod_cidr},
     machine,
-    process::{self, Daemons, STEP, command, run},
+    process::{self, Daemons, POLL_INTERVAL, command, run},
 };
 
 /// Timeout for the node's link to appear.
-const LINK: Duration = Duration::from_secs(30);
+const LINK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for containerd to start on a busy machine.
-const CONTAINERD: Duration = Duration::from_secs(60);
+const CONTAINERD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for kube-apiserver to start.
-const API: Duration = Duration::from_secs(300);
+const API_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Runs node `number` of the instance in `root`, until one of its components exits.
 pub fn node(root: &Path, number: usize) -> Result<()> {
@@ -30,24 +30,27 @@ pub fn node(root: &Path, number: usize) -> Result<()> {
     let nodes = layout.instance()?.nodes;
     machine::become_machine(&layout, &node_name(number))?;
     machine::sysctl("net/bridge/bridge-nf-call-iptables")?;
-    own_mounts(&layout, number)?;
+    mount_kubelet_folders(&layout, number)?;
+
     let mut daemons = Daemons::new(layout.logs());
-    connect(number, nodes)?;
+    configure_network(number, nodes)?;
     start_containerd(&layout, number, &mut daemons)?;
+
     let api = layout.api_ready();
-    process::wait_for("kube-apiserver", API, || {
-        daemons.all_alive()?;
+    process::wait_for("kube-apiserver", API_TIMEOUT, || {
+        daemons.check_all_alive()?;
         Ok(api.exists().then_some(()))
     })?;
-    start(&layout, number, &mut daemons)?;
+    start_kubelet_and_proxy(&layout, number, &mut daemons)?;
+
     loop {
-        daemons.all_alive()?;
-        thread::sleep(STEP);
+        daemons.check_all_alive()?;
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// kubelet writes to these paths regardless of its root directory, and needs the files after a restart.
-fn own_mounts(layout: &Layout, number: usize) -> Result<()> {
+fn mount_kubelet_folders(layout: &Layout, number: usize) -> Result<()> {
     let lib = layout.node(number).join("kubelet-lib");
     fs::create_dir_all("/var/lib/kubelet")?;
     fs::create_dir_all("/var/log/containers")?;
@@ -59,19 +62,28 @@ fn own_mounts(layout: &Layout, number: usize) -> Result<()> {
 }
 
 /// Waits for the node's link, then sets its address and the routes to the pods of other nodes.
-fn connect(number: usize, nodes: usize) -> Result<()> {
-    process::wait_for("the link to the other nodes", LINK, || {
+fn configure_network(number: usize, nodes: usize) -> Result<()> {
+    process::wait_for("the link to the other nodes", LINK_TIMEOUT, || {
         let devices = fs::read_to_string("/proc/self/net/dev")?;
         Ok(devices.contains("eth0:").then_some(()))
     })?;
+
     let address = format!("{}/24", node_address(number));
     run("ip", &["addr", "add", &address, "dev", "eth0"])?;
     run("ip", &["link", "set", "eth0", "up"])?;
     // Some components require a default route.
-    run("ip", &["route", "add", "default", "via", NOWHERE])?;
+    run("ip", &["route", "add", "default", "via", BLACKHOLE_GATEWAY])?;
     for other in (1..=nodes).filter(|&other| other != number) {
-        let way = [&node_pods(other), "via", &node_address(other)];
-        run("ip", &["route", "add", way[0], way[1], way[2]])?;
+        run(
+            "ip",
+            &[
+                "route",
+                "add",
+                &node_pod_cidr(other),
+                "via",
+                &node_address(other),
+            ],
+        )?;
     }
     Ok(())
 }
@@ -83,11 +95,13 @@ fn start_containerd(layout: &Layout, number: usize, daemons: &mut Daemons) -> Re
     let mut containerd = command("containerd");
     containerd.arg("--config").arg(config);
     daemons.spawn(&name, containerd)?;
+
     let socket = layout.socket(number);
-    process::wait_for("containerd", CONTAINERD, || {
-        daemons.all_alive()?;
+    process::wait_for("containerd", CONTAINERD_TIMEOUT, || {
+        daemons.check_all_alive()?;
         Ok(UnixStream::connect(&socket).is_ok().then_some(()))
     })?;
+
     let mut images: Vec<PathBuf> = fs::read_dir(layout.images())?
         .map(|entry| Ok(entry?.path()))
         .collect::<Result<_>>()?;
@@ -116,11 +130,12 @@ pub fn import(layout: &Layout, number: usize, image: &Path) -> Result<()> {
     Ok(())
 }
 
-fn start(layout: &Layout, number: usize, daemons: &mut Daemons) -> Result<()> {
+fn start_kubelet_and_proxy(layout: &Layout, number: usize, daemons: &mut Daemons) -> Result<()> {
     let name = node_name(number);
     let mut kubelet = command(layout.program("kubelet"));
     kubelet.args(config::kubelet_arguments(layout, number));
     daemons.spawn(&format!("{name}-kubelet"), kubelet)?;
+
     let mut proxy = command(layout.program("kube-proxy"));
     let file = layout.node(number).join("kube-proxy.yaml");
     proxy.arg(format!("--config={}", file.display()));

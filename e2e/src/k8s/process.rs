@@ -13,18 +13,22 @@ use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, WaitOptions, WaitStatus};
 
 /// The search path for programs. The user's own may lack the `sbin` folders.
-pub const SEARCH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+pub const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The polling interval of all waits.
-pub const STEP: Duration = Duration::from_millis(100);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How much of a log's end an error shows, in bytes.
-const TAIL: usize = 3000;
+const TAIL_BYTES: usize = 3000;
+
+/// Indexes in the result of [`stat_fields`].
+const STAT_PARENT: usize = 1;
+const STAT_START_TIME: usize = 19;
 
 /// Builds a command with an empty environment, so that no variable sets a flag.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command
         .env_clear()
-        .env("PATH", SEARCH)
+        .env("PATH", SEARCH_PATH)
         .env("HOME", "/root")
         .stdin(Stdio::null());
     command
@@ -32,10 +36,10 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
 
 /// Finds a program on the host.
 pub fn find(program: &str) -> Option<PathBuf> {
-    let mut places = SEARCH
+    let mut candidates = SEARCH_PATH
         .split(':')
         .map(|folder| Path::new(folder).join(program));
-    places.find(|path| path.exists())
+    candidates.find(|path| path.exists())
 }
 
 /// Runs `program` to completion and returns its output. An error includes its standard error.
@@ -55,7 +59,7 @@ pub fn run<S: AsRef<OsStr>>(program: &str, arguments: &[S]) -> Result<String> {
 
 /// The start time of a process, in clock ticks since boot. `None` if there is no such process.
 pub fn start_time(pid: u32) -> Option<u64> {
-    fields(pid)?.get(19)?.parse().ok()
+    stat_fields(pid)?.get(STAT_START_TIME)?.parse().ok()
 }
 
 /// The processes that `parent` started.
@@ -65,17 +69,17 @@ pub fn children(parent: u32) -> Vec<u32> {
     };
     all.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
         .filter(|&pid| {
-            let found = fields(pid).and_then(|fields| fields.get(1)?.parse().ok());
+            let found = stat_fields(pid).and_then(|fields| fields.get(STAT_PARENT)?.parse().ok());
             found == Some(parent)
         })
         .collect()
 }
 
 /// The fields of `/proc/PID/stat` after the name, which may contain spaces.
-fn fields(pid: u32) -> Option<Vec<String>> {
+fn stat_fields(pid: u32) -> Option<Vec<String>> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let (_, behind) = text.rsplit_once(") ")?;
-    Some(behind.split(' ').map(str::to_owned).collect())
+    let (_, after_name) = text.rsplit_once(") ")?;
+    Some(after_name.split(' ').map(str::to_owned).collect())
 }
 
 /// Sends SIGKILL to a process. It is no error if the process has exited.
@@ -99,14 +103,14 @@ pub fn wait_for<T>(
         if began.elapsed() > limit {
             bail!("still waiting for {what} after {} s", limit.as_secs());
         }
-        thread::sleep(STEP);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// The end of the file at `path`, for an error.
 pub fn tail(path: &Path) -> String {
     let text = fs::read(path).unwrap_or_default();
-    let start = text.len().saturating_sub(TAIL);
+    let start = text.len().saturating_sub(TAIL_BYTES);
     String::from_utf8_lossy(&text[start..]).into_owned()
 }
 
@@ -117,11 +121,11 @@ struct Daemon {
 }
 
 /// A daemon that exited.
-pub struct Ended {
+pub struct ExitedDaemon {
     /// Its name.
     pub name: String,
     /// Its exit status, in words.
-    pub how: String,
+    pub exit_text: String,
 }
 
 /// The children of an init process. It also adopts orphans, and has to reap them all.
@@ -164,22 +168,22 @@ impl Daemons {
     }
 
     /// Returns the daemons that exited since the last call. Also reaps orphans.
-    pub fn reap(&mut self) -> Result<Vec<Ended>> {
+    pub fn reap(&mut self) -> Result<Vec<ExitedDaemon>> {
         let mut ended = Vec::new();
         while let Some((pid, status)) = wait_any()? {
             let pid = pid.as_raw_nonzero().get() as u32;
             let found = self.list.iter().position(|daemon| daemon.pid == pid);
             if let Some(position) = found {
                 let name = self.list.swap_remove(position).name;
-                let how = describe_status(status);
-                ended.push(Ended { name, how });
+                let exit_text = describe_status(status);
+                ended.push(ExitedDaemon { name, exit_text });
             }
         }
         Ok(ended)
     }
 
     /// Fails for the first daemon that exited, with the end of its log.
-    pub fn all_alive(&mut self) -> Result<()> {
+    pub fn check_all_alive(&mut self) -> Result<()> {
         match self.reap()?.first() {
             Some(ended) => Err(self.exit_error(ended)),
             None => Ok(()),
@@ -187,10 +191,11 @@ impl Daemons {
     }
 
     /// Builds the error for a daemon that exited.
-    pub fn exit_error(&self, ended: &Ended) -> anyhow::Error {
+    pub fn exit_error(&self, ended: &ExitedDaemon) -> anyhow::Error {
         let log = self.log(&ended.name);
-        let (name, how) = (&ended.name, &ended.how);
-        anyhow::anyhow!("{name} ended {how}; its log ends:\n{}", tail(&log))
+        let name = &ended.name;
+        let exit_text = &ended.exit_text;
+        anyhow::anyhow!("{name} ended {exit_text}; its log ends:\n{}", tail(&log))
     }
 }
 

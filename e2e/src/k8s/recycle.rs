@@ -18,7 +18,7 @@ use crate::k8s::{
 };
 
 /// Pause before watching again; kube-apiserver ends each watch after a while.
-const PAUSE: Duration = Duration::from_secs(1);
+const REWATCH_DELAY: Duration = Duration::from_secs(1);
 /// The columns printed for each volume: name, phase, PVC and path.
 const COLUMNS: &str = concat!(
     r#"jsonpath={.metadata.name}{" "}{.status.phase}{" "}{.spec.claimRef.uid}{" "}"#,
@@ -30,18 +30,18 @@ const PATCH: &str = r#"[{"op": "remove", "path": "/spec/claimRef"}]"#;
 /// Recycles the volumes of the instance in `root` until the process is killed.
 pub fn recycle(root: &Path) -> Result<()> {
     let layout = Layout::new(root)?;
-    let mut done = BTreeMap::new();
+    let mut last_claims = BTreeMap::new();
     loop {
-        if let Err(error) = watch(&layout, &mut done) {
+        if let Err(error) = watch(&layout, &mut last_claims) {
             eprintln!("{error:#}");
         }
-        thread::sleep(PAUSE);
+        thread::sleep(REWATCH_DELAY);
     }
 }
 
-/// `done` holds the last PVC of each volume. A late or repeated event must not empty a volume that is bound to its next
+/// `last_claims` holds the last PVC of each volume. A late or repeated event must not empty a volume that is bound to its next
 /// PVC.
-fn watch(layout: &Layout, done: &mut BTreeMap<String, String>) -> Result<()> {
+fn watch(layout: &Layout, last_claims: &mut BTreeMap<String, String>) -> Result<()> {
     let program = layout.program("kubectl").display().to_string();
     let kubeconfig = format!("--kubeconfig={}", layout.kubeconfig().display());
     let mut child = command(&program)
@@ -49,20 +49,24 @@ fn watch(layout: &Layout, done: &mut BTreeMap<String, String>) -> Result<()> {
         .stdout(Stdio::piped())
         .spawn()?;
     let output = child.stdout.take().context("kubectl has an output")?;
+
     for line in BufReader::new(output).lines() {
         let line = line?;
         let fields: Vec<&str> = line.splitn(4, ' ').collect();
         let [name, "Released", claim, path] = fields[..] else {
             continue;
         };
+
         // Only the launcher's volumes: users may add their own.
-        let ours = Path::new(path).starts_with(layout.root());
+        let is_ours = Path::new(path).starts_with(layout.root());
         // After the patch below, the volume is still released for a moment, without a PVC.
-        let is_done = claim.is_empty() || done.get(name).is_some_and(|last| last == claim);
-        if !ours || is_done {
+        let is_recycled =
+            claim.is_empty() || last_claims.get(name).is_some_and(|last| last == claim);
+        if !is_ours || is_recycled {
             continue;
         }
-        empty(Path::new(path)).with_context(|| format!("could not empty {path}"))?;
+
+        empty_folder(Path::new(path)).with_context(|| format!("could not empty {path}"))?;
         run(
             &program,
             &[
@@ -75,14 +79,15 @@ fn watch(layout: &Layout, done: &mut BTreeMap<String, String>) -> Result<()> {
                 PATCH,
             ],
         )?;
-        done.insert(name.to_owned(), claim.to_owned());
+        last_claims.insert(name.to_owned(), claim.to_owned());
         println!("{name} is empty and available again");
     }
+
     child.wait()?;
     Ok(())
 }
 
-fn empty(path: &Path) -> Result<()> {
+fn empty_folder(path: &Path) -> Result<()> {
     fs::remove_dir_all(path)?;
     Ok(fs::create_dir(path)?)
 }

@@ -26,7 +26,7 @@ use crate::k8s::{
 };
 
 /// The programs that the launcher needs, with their Debian packages.
-const NEEDED: [(&str, &str); 9] = [
+const REQUIRED_PROGRAMS: [(&str, &str); 9] = [
     ("unshare", "util-linux"),
     ("setpriv", "util-linux"),
     ("mount", "mount"),
@@ -38,13 +38,13 @@ const NEEDED: [(&str, &str); 9] = [
     ("busybox", "busybox-static"),
 ];
 /// Timeout for a start, not counting the build.
-const START: Duration = Duration::from_secs(420);
+const START_TIMEOUT: Duration = Duration::from_secs(420);
 /// Timeout for an instance to stop.
-const STOP: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the init process of the namespaces to appear.
-const APPEAR: Duration = Duration::from_secs(20);
+const INIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// A command on the supervisor's standard input: keep running after the parent exits.
-const STAY: u8 = b's';
+const DETACH: u8 = b's';
 /// A command on the supervisor's standard input: keep the logs.
 pub const KEEP_LOGS: u8 = b'k';
 /// The name prefix of the temporary folders of instances.
@@ -74,6 +74,7 @@ pub fn supervise(options: &Options) -> Result<()> {
     check_nodes(options.nodes)?;
     preflight()?;
     cgroups::sweep()?;
+
     let layout = Layout::new(&options.dir)?;
     let supervisor = std::process::id();
     let instance = Instance {
@@ -82,9 +83,11 @@ pub fn supervise(options: &Options) -> Result<()> {
         supervisor,
         since: process::start_time(supervisor).context("this process has no start time")?,
     };
-    clear(layout.root())?;
+
+    remove_folder(layout.root())?;
     fs::create_dir_all(layout.root())?;
     layout.save_instance(&instance)?;
+
     let result = run(&layout, &instance, options);
     let cleaned = clean(&layout, &instance);
     result.and(cleaned)
@@ -93,33 +96,34 @@ pub fn supervise(options: &Options) -> Result<()> {
 fn run(layout: &Layout, instance: &Instance, options: &Options) -> Result<()> {
     config::write(layout, instance)?;
     cgroups::create(&instance.cgroup(), instance.nodes)?;
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let end = runtime.block_on(hold(layout))?;
-    if end != End::Asked {
+    let reason = runtime.block_on(run_control_plane(layout))?;
+    if reason != StopReason::Requested {
         let logs = keep_logs(layout, &options.logs)?;
         println!("its logs are in {}", logs.display());
     }
-    match end {
-        End::Failed(how) => bail!("the control plane ended: {how}"),
+    match reason {
+        StopReason::Failed(details) => bail!("the control plane ended: {details}"),
         _ => Ok(()),
     }
 }
 
 /// Why an instance ended.
 #[derive(Debug, PartialEq, Eq)]
-enum End {
+enum StopReason {
     /// A stop was requested, or the parent exited.
-    Asked,
-    /// Like `Asked`, and the logs must be kept.
-    AskedToKeepLogs,
+    Requested,
+    /// Like `Requested`, and the logs must be kept.
+    RequestedWithLogs,
     /// The control plane exited.
     Failed(String),
 }
 
 /// Starts the control plane and waits for the first reason to stop.
-async fn hold(layout: &Layout) -> Result<End> {
+async fn run_control_plane(layout: &Layout) -> Result<StopReason> {
     let mut control = namespaces()?;
     control.arg("control").arg("--dir").arg(layout.root());
     control.stdout(File::create(layout.progress())?);
@@ -128,44 +132,50 @@ async fn hold(layout: &Layout) -> Result<End> {
         .kill_on_drop(true)
         .spawn()
         .context("could not start unshare")?;
-    let outer = child.id().context("unshare has a process ID")?;
-    let mut commands = listen();
+    let unshare_pid = child.id().context("unshare has a process ID")?;
+
+    let mut commands = read_commands();
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let first = find_first(&mut child, outer, layout);
-    let end = tokio::select! {
-        status = child.wait() => End::Failed(format!(
+    let init_pid = find_init_pid(&mut child, unshare_pid, layout);
+    let reason = tokio::select! {
+        status = child.wait() => StopReason::Failed(format!(
             "{}; the end of its log:\n{}", status?, process::tail(&layout.control_log())
         )),
-        _ = terminate.recv() => End::Asked,
-        _ = interrupt.recv() => End::Asked,
-        end = wait_for_starter(&mut commands) => end,
+        _ = terminate.recv() => StopReason::Requested,
+        _ = interrupt.recv() => StopReason::Requested,
+        reason = wait_for_parent(&mut commands) => reason,
     };
+
     // The init process exits only after all other processes of its namespaces, and unshare waits for it.
-    match first {
-        Some(first) => process::kill(first),
-        None => process::kill(outer),
+    match init_pid {
+        Some(init_pid) => process::kill(init_pid),
+        None => process::kill(unshare_pid),
     }
     child.wait().await?;
-    Ok(end)
+    Ok(reason)
 }
 
 /// Finds the init process of the namespaces. `None` if unshare exited before starting it.
-fn find_first(child: &mut tokio::process::Child, outer: u32, layout: &Layout) -> Option<u32> {
-    let found = process::wait_for("the first process", APPEAR, || {
+fn find_init_pid(
+    child: &mut tokio::process::Child,
+    unshare_pid: u32,
+    layout: &Layout,
+) -> Option<u32> {
+    let found = process::wait_for("the first process", INIT_TIMEOUT, || {
         if child.try_wait()?.is_some() {
             bail!("unshare ended");
         }
-        Ok(process::children(outer).first().copied())
+        Ok(process::children(unshare_pid).first().copied())
     });
-    let first = found.ok()?;
+    let init_pid = found.ok()?;
     // If this fails, commands that try to enter the instance report it.
-    let _ = layout.save_init(first);
-    Some(first)
+    let _ = layout.save_init(init_pid);
+    Some(init_pid)
 }
 
 /// Reads the parent's commands from standard input, one byte each. The channel closes when the parent exits.
-fn listen() -> mpsc::Receiver<u8> {
+fn read_commands() -> mpsc::Receiver<u8> {
     let (sender, receiver) = mpsc::channel(4);
     thread::spawn(move || {
         for byte in io::stdin().lock().bytes() {
@@ -178,26 +188,26 @@ fn listen() -> mpsc::Receiver<u8> {
     receiver
 }
 
-async fn wait_for_starter(commands: &mut mpsc::Receiver<u8>) -> End {
-    let mut keep = false;
+async fn wait_for_parent(commands: &mut mpsc::Receiver<u8>) -> StopReason {
+    let mut keeps_logs = false;
     loop {
         match commands.recv().await {
-            Some(STAY) => std::future::pending().await,
-            Some(KEEP_LOGS) => keep = true,
+            Some(DETACH) => std::future::pending().await,
+            Some(KEEP_LOGS) => keeps_logs = true,
             Some(_) => {}
-            None if keep => return End::AskedToKeepLogs,
-            None => return End::Asked,
+            None if keeps_logs => return StopReason::RequestedWithLogs,
+            None => return StopReason::Requested,
         }
     }
 }
 
 fn clean(layout: &Layout, instance: &Instance) -> Result<()> {
     let groups = cgroups::remove(&instance.cgroup());
-    clear(layout.root())?;
+    remove_folder(layout.root())?;
     groups
 }
 
-fn clear(folder: &Path) -> Result<()> {
+fn remove_folder(folder: &Path) -> Result<()> {
     match fs::remove_dir_all(folder) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(error).with_context(|| format!("could not remove {}", folder.display()))
@@ -208,7 +218,7 @@ fn clear(folder: &Path) -> Result<()> {
 
 /// Replaces the logs of an earlier run.
 fn keep_logs(layout: &Layout, to: &Path) -> Result<PathBuf> {
-    clear(to)?;
+    remove_folder(to)?;
     if let Some(parent) = to.parent() {
         fs::create_dir_all(parent)?;
     }
@@ -223,7 +233,8 @@ fn preflight() -> Result<()> {
         rustix::process::geteuid().is_root(),
         "namespaces, control groups and containers need root; run it as root"
     );
-    let missing = NEEDED
+
+    let missing = REQUIRED_PROGRAMS
         .iter()
         .filter(|(program, _)| process::find(program).is_none());
     let mut packages: Vec<&str> = missing.map(|&(_, package)| package).collect();
@@ -236,6 +247,7 @@ fn preflight() -> Result<()> {
         "these Debian packages are missing: {0}; run `make deps` or apt-get install {0}",
         packages.join(" ")
     );
+
     process::run(
         "unshare",
         &[
@@ -264,7 +276,7 @@ fn lock(path: &Path) -> Result<File> {
     }
 }
 
-/// Starts a supervisor that stops with this process, unless it receives [`STAY`]. It writes errors to `output`, or to
+/// Starts a supervisor that stops with this process, unless it receives [`DETACH`]. It writes errors to `output`, or to
 /// this process's standard error.
 pub fn start(program: &Path, options: &Options, output: Option<&File>) -> Result<Child> {
     let mut supervisor = Command::new(program);
@@ -280,6 +292,7 @@ pub fn start(program: &Path, options: &Options, output: Option<&File>) -> Result
     if let Some(lock) = &options.lock {
         supervisor.arg("--lock").arg(lock);
     }
+
     supervisor.stdin(Stdio::piped());
     if let Some(output) = output {
         supervisor.stdout(output.try_clone()?);
@@ -299,7 +312,7 @@ pub fn wait_ready(
     mut show: impl FnMut(&str),
 ) -> Result<()> {
     let mut shown = 0;
-    process::wait_for("Kubernetes", START, || {
+    process::wait_for("Kubernetes", START_TIMEOUT, || {
         let text = fs::read_to_string(layout.progress()).unwrap_or_default();
         if let Some(more) = text.get(shown..).filter(|more| more.ends_with('\n')) {
             show(more);
@@ -313,7 +326,7 @@ pub fn wait_ready(
 }
 
 /// The options of this user's instance.
-fn own(nodes: usize, store: Store) -> Result<Options> {
+fn user_options(nodes: usize, store: Store) -> Result<Options> {
     let cache = match env::var_os("XDG_CACHE_HOME") {
         Some(cache) => PathBuf::from(cache),
         None => PathBuf::from(env::var_os("HOME").context("HOME is not set")?).join(".cache"),
@@ -330,24 +343,26 @@ fn own(nodes: usize, store: Store) -> Result<Options> {
 
 /// The folder of this user's instance.
 pub fn own_layout() -> Result<Layout> {
-    Layout::new(&own(1, Store::Cairn)?.dir)
+    Layout::new(&user_options(1, Store::Cairn)?.dir)
 }
 
 /// Starts this user's instance and prints how to use it.
 pub fn up(nodes: usize, store: Store) -> Result<()> {
     check_nodes(nodes)?;
-    let options = own(nodes, store)?;
+    let options = user_options(nodes, store)?;
     let layout = Layout::new(&options.dir)?;
     // The supervisor checks this too, but only after minutes of building.
     if let Some(lock_path) = &options.lock {
         drop(lock(lock_path)?);
     }
     preflight()?;
+
     println!("building Kubernetes (minutes for the first time)");
     binaries::kubernetes(store)?;
     binaries::helm()?;
+
     println!("starting {nodes} node(s) on {store:?}");
-    clear(layout.root())?;
+    remove_folder(layout.root())?;
     let program = env::current_exe()?;
     let errors = tempfile::NamedTempFile::new()?;
     let mut supervisor = start(&program, &options, Some(errors.as_file()))?;
@@ -359,8 +374,9 @@ pub fn up(nodes: usize, store: Store) -> Result<()> {
         print!("{}", fs::read_to_string(errors.path())?);
     }
     waited?;
-    send_command(&mut supervisor, STAY);
-    let wrappers = wrappers(&layout, &program)?;
+
+    send_command(&mut supervisor, DETACH);
+    let wrappers = write_wrappers(&layout, &program)?;
     println!(
         "Kubernetes is up: {nodes} node(s), objects in {store:?}, no network outside.
   export PATH={wrappers}:$PATH   # kubectl, helm and etcdctl inside of it
@@ -375,17 +391,18 @@ pub fn up(nodes: usize, store: Store) -> Result<()> {
 }
 
 /// Sends a command to the supervisor. If it has exited, its exit status reports that.
-pub fn send_command(supervisor: &mut Child, word: u8) {
+pub fn send_command(supervisor: &mut Child, command: u8) {
     if let Some(stdin) = &mut supervisor.stdin {
-        let _ = stdin.write_all(&[word]);
+        let _ = stdin.write_all(&[command]);
     }
 }
 
 /// Writes wrapper scripts that run commands inside the instance, and installs the kubectl plugin there.
-fn wrappers(layout: &Layout, program: &Path) -> Result<PathBuf> {
+fn write_wrappers(layout: &Layout, program: &Path) -> Result<PathBuf> {
     use std::os::unix::fs::{PermissionsExt, symlink};
     let plugin = layout.program("kubectl-cairn");
     symlink(program.with_file_name("cairn-operator"), plugin)?;
+
     let folder = layout.root().with_file_name("bin");
     fs::create_dir_all(&folder)?;
     let program = program.display();
@@ -402,36 +419,37 @@ fn wrappers(layout: &Layout, program: &Path) -> Result<PathBuf> {
 
 /// Stops this user's instance. It is no error if there is none.
 pub fn down() -> Result<()> {
-    let options = own(1, Store::Cairn)?;
+    let options = user_options(1, Store::Cairn)?;
     let layout = Layout::new(&options.dir)?;
-    let running = layout.instance().ok().filter(Instance::alive);
+    let running = layout.instance().ok().filter(Instance::is_alive);
     if let Some(instance) = running {
         process::run("kill", &["-TERM", &instance.supervisor.to_string()])?;
-        process::wait_for("the instance to end", STOP, || {
-            Ok((!instance.alive()).then_some(()))
+        process::wait_for("the instance to end", STOP_TIMEOUT, || {
+            Ok((!instance.is_alive()).then_some(()))
         })?;
         println!("the Kubernetes and all that belonged to it is gone");
     } else {
         println!("no Kubernetes is running");
     }
+
     cgroups::sweep()?;
-    clear(layout.root())
+    remove_folder(layout.root())
 }
 
 /// Removes the folders of instances of tests whose supervisor was killed.
 pub fn sweep_folders(parent: &Path) -> Result<()> {
     for entry in fs::read_dir(parent)?.flatten() {
         let path = entry.path();
-        let ours = entry.file_name().to_string_lossy().starts_with(PREFIX);
+        let is_ours = entry.file_name().to_string_lossy().starts_with(PREFIX);
         // A folder without a description is still being created.
-        let Some(instance) = ours
+        let Some(instance) = is_ours
             .then(|| Layout::new(&path).ok()?.instance().ok())
             .flatten()
         else {
             continue;
         };
-        if !instance.alive() {
-            clear(&path)?;
+        if !instance.is_alive() {
+            remove_folder(&path)?;
         }
     }
     Ok(())

@@ -10,67 +10,72 @@ use checker::{Compare, Comparison, KeyRange, Outcome, Request, Txn, TxnOp};
 use proto::etcdserverpb::{DefragmentRequest, maintenance_client::MaintenanceClient};
 use rand::{Rng, rngs::StdRng};
 
-use super::{CALL, KEPT, Shared, Target, rest};
+use super::{CALL_TIMEOUT, RETAINED_REVISIONS, Shared, Target, pause_randomly};
 
 /// The TTL of leases that are left to expire. It is the minimum that members grant with the default election timeout.
 pub(super) const SHORT_TTL: Duration = Duration::from_secs(2);
 /// The mean interval between compactions.
-const COMPACTION: Duration = Duration::from_millis(700);
+const COMPACTION_INTERVAL: Duration = Duration::from_millis(700);
 
 /// Timeout for a read through a Service. It covers leader elections, and the time that Kubernetes needs to route
 /// clients away from a failed node.
-const READ: Duration = Duration::from_secs(60);
+const SERVICE_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client's backoff after a request without a known outcome.
-const FAILED: Duration = Duration::from_millis(40);
+const BACKOFF: Duration = Duration::from_millis(40);
 
 /// Runs one client. It stays with its member until a request fails there.
 pub(super) async fn client(shared: Arc<Shared>, client: u64) {
     let mut rng = shared.rng(client);
     let mut number = 0;
-    let mut at = None;
-    while !shared.is_over() {
+    let mut last_target = None;
+    while !shared.is_stopping() {
         number += 1;
-        let same = at.take().and_then(|target| shared.targets.again(target));
-        let target = same.unwrap_or_else(|| shared.targets.pick(&mut rng));
-        let mut dice = Dice {
+        let same_member = last_target
+            .take()
+            .and_then(|target| shared.targets.refresh(target));
+        let target = same_member.unwrap_or_else(|| shared.targets.pick(&mut rng));
+        let mut generator = RequestGenerator {
             shared: &shared,
             rng: &mut rng,
             name: format!("{client}/{number}"),
         };
-        let outcome = if dice.rng.random_ratio(1, 60) {
+
+        // Occasionally attach a key to a lease that is left to expire.
+        let outcome = if generator.rng.random_ratio(1, 60) {
             let id = shared.next_lease.fetch_add(1, Ordering::Relaxed);
             let ttl = u64::try_from(SHORT_TTL.as_nanos()).expect("seconds");
             let put = Request::Put {
                 // Use a unique key, or another client's put would detach it from the lease.
                 key: format!("b-short-{id}").into(),
-                value: dice.value(),
+                value: generator.value(),
                 lease: id,
                 prev_kv: true,
             };
             let grant = Request::LeaseGrant { id, ttl };
-            match shared.ask(client, &target, grant).await {
-                Outcome::Done(_) => shared.ask(client, &target, put).await,
+            match shared.send(client, &target, grant).await {
+                Outcome::Done(_) => shared.send(client, &target, put).await,
                 failed => failed,
             }
         } else {
-            let request = dice.request();
+            let request = generator.request();
             match target.service {
-                Some(_) => ask_service(&shared, client, &target, request, &mut rng).await,
-                None => shared.ask(client, &target, request).await,
+                Some(_) => send_to_service(&shared, client, &target, request, &mut rng).await,
+                None => shared.send(client, &target, request).await,
             }
         };
+
         match outcome {
-            Outcome::Unknown => tokio::time::sleep(FAILED).await,
-            _ => at = Some(target),
+            Outcome::Unknown => tokio::time::sleep(BACKOFF).await,
+            _ => last_target = Some(target),
         }
-        rest(&mut rng, shared.options.rest).await;
+        pause_randomly(&mut rng, shared.options.max_pause).await;
     }
 }
 
 /// Sends a request through a Service. Like real clients, it retries reads on new connections. A cluster must answer
-/// them within [`READ`].
-async fn ask_service(
+/// them within [`SERVICE_READ_TIMEOUT`].
+async fn send_to_service(
     shared: &Shared,
     client: u64,
     first: &Target,
@@ -81,51 +86,54 @@ async fn ask_service(
         // Behind a Service it is unknown which member's state a serializable read would show.
         *serializable = false;
     }
+
     let began = Instant::now();
-    let mut outcome = shared.ask(client, first, request.clone()).await;
+    let mut outcome = shared.send(client, first, request.clone()).await;
     while outcome == Outcome::Unknown && matches!(request, Request::Range { .. }) {
-        if began.elapsed() > READ {
+        if began.elapsed() > SERVICE_READ_TIMEOUT {
             let failure = format!("no answer to a read for {:?}", began.elapsed());
             shared.failures.lock().push(failure);
             break;
         }
-        tokio::time::sleep(FAILED).await;
+        tokio::time::sleep(BACKOFF).await;
         let target = shared.targets.pick(rng);
-        outcome = shared.ask(client, &target, request.clone()).await;
+        outcome = shared.send(client, &target, request.clone()).await;
     }
     outcome
 }
 
-/// Compacts the history that all witnesses have seen, except the newest [`KEPT`] revisions, and defragments members.
-pub(super) async fn housekeeper(shared: Arc<Shared>, client: u64) {
+/// Compacts the history that all witnesses have seen, except the newest [`RETAINED_REVISIONS`] revisions, and defragments members.
+pub(super) async fn run_maintenance(shared: Arc<Shared>, client: u64) {
     let mut rng = shared.rng(client);
     let mut compacted = 0;
-    while !shared.is_over() {
-        rest(&mut rng, COMPACTION * 2).await;
+    while !shared.is_stopping() {
+        pause_randomly(&mut rng, COMPACTION_INTERVAL * 2).await;
         let target = shared.targets.pick(&mut rng);
-        let revision = shared.witnessed() - KEPT;
+
+        let revision = shared.witnessed_revision() - RETAINED_REVISIONS;
         if revision > compacted {
             compacted = revision;
             let compact = Request::Compact { revision };
-            shared.ask(client, &target, compact).await;
+            shared.send(client, &target, compact).await;
         }
+
         if rng.random() {
             let mut client = MaintenanceClient::new(target.channel);
             // Later reads check the result.
             let defragment = client.defragment(DefragmentRequest {});
-            let _ = tokio::time::timeout(CALL, defragment).await;
+            let _ = tokio::time::timeout(CALL_TIMEOUT, defragment).await;
         }
     }
 }
 
-struct Dice<'a> {
+struct RequestGenerator<'a> {
     shared: &'a Shared,
     rng: &'a mut StdRng,
     /// Makes values unique.
     name: String,
 }
 
-impl Dice<'_> {
+impl RequestGenerator<'_> {
     fn key(&mut self) -> Bytes {
         let key = self.rng.random_range(0..self.shared.options.keys);
         // Each watcher watches the keys that begin with one letter.
@@ -133,8 +141,8 @@ impl Dice<'_> {
     }
 
     fn value(&mut self) -> Bytes {
-        let filling = self.rng.random_range(0..=self.shared.options.value_bytes);
-        format!("{}{}", self.name, "-".repeat(filling)).into()
+        let padding = self.rng.random_range(0..=self.shared.options.value_bytes);
+        format!("{}{}", self.name, "-".repeat(padding)).into()
     }
 
     fn keys(&mut self) -> KeyRange {
@@ -150,15 +158,16 @@ impl Dice<'_> {
 
     /// A revision of the recent past, or 0.
     fn revision(&mut self) -> i64 {
-        let newest = self.shared.witnessed();
+        let newest = self.shared.witnessed_revision();
         if self.rng.random_ratio(1, 5) {
-            (newest - self.rng.random_range(0..KEPT)).max(self.shared.base_revision)
+            (newest - self.rng.random_range(0..RETAINED_REVISIONS)).max(self.shared.base_revision)
         } else {
             0
         }
     }
 
     fn request(&mut self) -> Request {
+        // The ranges are percentages.
         match self.rng.random_range(0..100) {
             0..35 => Request::Put {
                 key: self.key(),
@@ -198,11 +207,12 @@ impl Dice<'_> {
         let keys = KeyRange::one(self.key());
         let target = match self.rng.random_range(0..3) {
             0 => checker::Target::Version(self.rng.random_range(0..4)),
-            1 => checker::Target::ModRevision(self.shared.witnessed()),
+            1 => checker::Target::ModRevision(self.shared.witnessed_revision()),
             _ => checker::Target::CreateRevision(0),
         };
         let comparison = [Comparison::Equal, Comparison::Greater, Comparison::NotEqual]
             [self.rng.random_range(0..3)];
+
         let put = TxnOp::Put {
             key: keys.key.clone(),
             value: self.value(),
@@ -223,6 +233,7 @@ impl Dice<'_> {
         } else {
             vec![get.clone()]
         };
+
         Txn {
             compares: vec![Compare {
                 keys,

@@ -2,7 +2,7 @@
 
 use checker::{
     Outcome, Refusal, Request, Response, ResponseKind,
-    wire::{of_delete, of_put, of_range, of_txn, to_delete, to_put, to_range, to_txn},
+    wire::{from_delete, from_put, from_range, from_txn, to_delete, to_put, to_range, to_txn},
 };
 use proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest, ResponseHeader, kv_client::KvClient,
@@ -11,7 +11,7 @@ use proto::etcdserverpb::{
 use tonic::{Code, Status, transport::Channel};
 
 /// Nanoseconds in a second.
-const SECOND: u64 = 1_000_000_000;
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 /// Sends a request to a member.
 pub(super) async fn call(channel: Channel, request: &Request) -> Result<Response, Status> {
@@ -25,10 +25,10 @@ pub(super) async fn call(channel: Channel, request: &Request) -> Result<Response
             serializable,
             count_only,
         } => {
-            let mut asked = to_range(keys, *limit, *revision, *count_only);
-            asked.serializable = *serializable;
-            let answer = kv_client.range(asked).await?.into_inner();
-            (answer.header, of_range(answer))
+            let mut range = to_range(keys, *limit, *revision, *count_only);
+            range.serializable = *serializable;
+            let response = kv_client.range(range).await?.into_inner();
+            (response.header, from_range(response))
         }
         Request::Put {
             key,
@@ -36,41 +36,44 @@ pub(super) async fn call(channel: Channel, request: &Request) -> Result<Response
             lease,
             prev_kv,
         } => {
-            let asked = to_put(key, value, *lease, *prev_kv);
-            let answer = kv_client.put(asked).await?.into_inner();
-            (answer.header, of_put(answer))
+            let put = to_put(key, value, *lease, *prev_kv);
+            let response = kv_client.put(put).await?.into_inner();
+            (response.header, from_put(response))
         }
         Request::Delete { keys, prev_kv } => {
-            let answer = kv_client.delete_range(to_delete(keys, *prev_kv)).await?;
-            let answer = answer.into_inner();
-            (answer.header, of_delete(answer))
+            let response = kv_client
+                .delete_range(to_delete(keys, *prev_kv))
+                .await?
+                .into_inner();
+            (response.header, from_delete(response))
         }
         Request::Txn(txn) => {
-            let answer = kv_client.txn(to_txn(txn)).await?.into_inner();
-            (answer.header, of_txn(answer))
+            let response = kv_client.txn(to_txn(txn)).await?.into_inner();
+            (response.header, from_txn(response))
         }
         Request::Compact { revision } => {
-            let asked = CompactionRequest {
+            let compaction = CompactionRequest {
                 revision: *revision,
                 // Half of the compactions wait until the rows are deleted.
                 physical: revision % 2 == 0,
             };
-            let answer = kv_client.compact(asked).await?.into_inner();
-            (answer.header, ResponseKind::Nothing)
+            let response = kv_client.compact(compaction).await?.into_inner();
+            (response.header, ResponseKind::Nothing)
         }
         Request::LeaseGrant { id, ttl } => {
-            let asked = LeaseGrantRequest {
+            let grant = LeaseGrantRequest {
                 id: *id,
-                ttl: seconds(*ttl),
+                ttl: ttl_seconds(*ttl),
             };
-            let answer = leases.lease_grant(asked).await?.into_inner();
-            (answer.header, ResponseKind::Nothing)
+            let response = leases.lease_grant(grant).await?.into_inner();
+            (response.header, ResponseKind::Nothing)
         }
         Request::LeaseRevoke { id } => {
-            let answer = leases.lease_revoke(LeaseRevokeRequest { id: *id }).await?;
-            (answer.into_inner().header, ResponseKind::Nothing)
+            let response = leases.lease_revoke(LeaseRevokeRequest { id: *id }).await?;
+            (response.into_inner().header, ResponseKind::Nothing)
         }
     };
+
     Ok(Response {
         revision: revision(header),
         kind,
@@ -78,10 +81,10 @@ pub(super) async fn call(channel: Channel, request: &Request) -> Result<Response
 }
 
 /// The TTL to request: the recorded one, or a long one if the history cannot predict the expiry.
-fn seconds(ttl: u64) -> i64 {
+fn ttl_seconds(ttl: u64) -> i64 {
     match ttl {
         0 => super::leases::HELD_TTL,
-        ttl => i64::try_from(ttl / SECOND).unwrap_or(i64::MAX),
+        ttl => i64::try_from(ttl / NANOS_PER_SECOND).unwrap_or(i64::MAX),
     }
 }
 

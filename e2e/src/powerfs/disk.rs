@@ -23,12 +23,12 @@ type Names = BTreeMap<OsString, u64>;
 
 /// A name in a folder.
 #[derive(Clone)]
-pub(super) struct Place {
+pub(super) struct DirEntry {
     pub folder: u64,
     pub name: OsString,
 }
 
-impl Place {
+impl DirEntry {
     pub(super) fn new(folder: u64, name: &OsStr) -> Self {
         Self {
             folder,
@@ -40,16 +40,18 @@ impl Place {
 /// An unsynced change of directory entries.
 #[derive(Clone)]
 enum Change {
-    Set(Place, u64),
-    Remove(Place),
-    Move(Place, Place, u64),
+    Set(DirEntry, u64),
+    Remove(DirEntry),
+    Move(DirEntry, DirEntry, u64),
 }
 
 impl Change {
     /// The folders that it changes. It happens in all of them or in none.
     fn folders(&self) -> impl Iterator<Item = u64> + use<> {
         let (first, second) = match self {
-            Self::Set(place, _) | Self::Remove(place) => (place.folder, place.folder),
+            Self::Set(dir_entry, _) | Self::Remove(dir_entry) => {
+                (dir_entry.folder, dir_entry.folder)
+            }
             Self::Move(from, to, _) => (from.folder, to.folder),
         };
         [first]
@@ -99,7 +101,7 @@ pub(super) struct Disk {
 }
 
 /// Selects one of a folder's two states, current or synced.
-type State = fn(&mut Folder) -> &mut Names;
+type NamesSelector = fn(&mut Folder) -> &mut Names;
 
 impl Disk {
     pub(super) fn new() -> Self {
@@ -133,9 +135,13 @@ impl Disk {
         }
     }
 
-    pub(super) fn find(&self, place: &Place) -> Result<u64, Errno> {
-        let folder = self.folder(place.folder)?;
-        folder.names.get(&place.name).copied().ok_or(Errno::ENOENT)
+    pub(super) fn find(&self, dir_entry: &DirEntry) -> Result<u64, Errno> {
+        let folder = self.folder(dir_entry.folder)?;
+        folder
+            .names
+            .get(&dir_entry.name)
+            .copied()
+            .ok_or(Errno::ENOENT)
     }
 
     /// Pages that are left of [`CAPACITY`].
@@ -161,15 +167,15 @@ impl Disk {
         if self.free_pages() == 0 {
             return Err(Errno::ENOSPC);
         }
-        self.touch(node, edit)
+        self.update_file(node, edit)
     }
 
     /// Makes a file's content and length durable.
     pub(super) fn sync_file(&mut self, node: u64) -> Result<(), Errno> {
-        self.touch(node, File::sync)
+        self.update_file(node, File::sync)
     }
 
-    fn touch(&mut self, node: u64, touch: impl FnOnce(&mut File)) -> Result<(), Errno> {
+    fn update_file(&mut self, node: u64, update: impl FnOnce(&mut File)) -> Result<(), Errno> {
         let Some(node) = self.nodes.get_mut(&node) else {
             return Err(Errno::ENOENT);
         };
@@ -177,32 +183,42 @@ impl Disk {
             return Err(Errno::EISDIR);
         };
         let before = file.pages();
-        touch(file);
+        update(file);
         self.pages = self.pages + file.pages() - before;
         Ok(())
     }
 
     /// A new file or folder.
-    pub(super) fn make(&mut self, place: Place, mode: u16, folder: bool) -> Result<u64, Errno> {
-        if self.folder(place.folder)?.names.contains_key(&place.name) {
+    pub(super) fn create(
+        &mut self,
+        dir_entry: DirEntry,
+        mode: u16,
+        is_folder: bool,
+    ) -> Result<u64, Errno> {
+        if self
+            .folder(dir_entry.folder)?
+            .names
+            .contains_key(&dir_entry.name)
+        {
             return Err(Errno::EEXIST);
         }
+
         let node = self.next;
         self.next += 1;
-        let content = if folder {
-            Content::Folder(Folder::new(place.folder))
+        let content = if is_folder {
+            Content::Folder(Folder::new(dir_entry.folder))
         } else {
             Content::File(File::default())
         };
         self.nodes.insert(node, Node { mode, content });
-        self.change(Change::Set(place, node));
+        self.change(Change::Set(dir_entry, node));
         Ok(node)
     }
 
     /// Removes a name. The node stays until the power cut: it may be open, and the cut may undo the removal.
-    pub(super) fn remove(&mut self, place: Place, folder: bool) -> Result<(), Errno> {
-        let node = self.find(&place)?;
-        match (&self.node(node)?.content, folder) {
+    pub(super) fn remove(&mut self, dir_entry: DirEntry, is_folder: bool) -> Result<(), Errno> {
+        let node = self.find(&dir_entry)?;
+        match (&self.node(node)?.content, is_folder) {
             (Content::Folder(_), false) => return Err(Errno::EISDIR),
             (Content::File(_), true) => return Err(Errno::ENOTDIR),
             (Content::Folder(inner), true) if !inner.names.is_empty() => {
@@ -210,11 +226,16 @@ impl Disk {
             }
             _ => {}
         }
-        self.change(Change::Remove(place));
+        self.change(Change::Remove(dir_entry));
         Ok(())
     }
 
-    pub(super) fn rename(&mut self, from: Place, to: Place, replace: bool) -> Result<(), Errno> {
+    pub(super) fn rename(
+        &mut self,
+        from: DirEntry,
+        to: DirEntry,
+        replace: bool,
+    ) -> Result<(), Errno> {
         let node = self.find(&from)?;
         if let Ok(target) = self.find(&to) {
             if !replace {
@@ -232,6 +253,7 @@ impl Disk {
                 return Ok(());
             }
         }
+
         self.folder(to.folder)?;
         self.change(Change::Move(from, to.clone(), node));
         if let Some(folder) = self.folder_mut(node) {
@@ -241,7 +263,7 @@ impl Disk {
     }
 
     /// Creates a hard link.
-    pub(super) fn link(&mut self, node: u64, to: Place) -> Result<(), Errno> {
+    pub(super) fn link(&mut self, node: u64, to: DirEntry) -> Result<(), Errno> {
         self.file(node)?;
         if self.folder(to.folder)?.names.contains_key(&to.name) {
             return Err(Errno::EEXIST);
@@ -255,10 +277,10 @@ impl Disk {
         self.pending.push(change);
     }
 
-    fn apply(&mut self, change: &Change, state: State) {
+    fn apply(&mut self, change: &Change, state: NamesSelector) {
         match change {
-            Change::Set(place, node) => self.set(place, *node, state),
-            Change::Remove(place) => self.unset(place, state),
+            Change::Set(dir_entry, node) => self.set(dir_entry, *node, state),
+            Change::Remove(dir_entry) => self.unset(dir_entry, state),
             Change::Move(from, to, node) => {
                 self.unset(from, state);
                 self.set(to, *node, state);
@@ -266,15 +288,15 @@ impl Disk {
         }
     }
 
-    fn set(&mut self, place: &Place, node: u64, state: State) {
-        if let Some(folder) = self.folder_mut(place.folder) {
-            state(folder).insert(place.name.clone(), node);
+    fn set(&mut self, dir_entry: &DirEntry, node: u64, state: NamesSelector) {
+        if let Some(folder) = self.folder_mut(dir_entry.folder) {
+            state(folder).insert(dir_entry.name.clone(), node);
         }
     }
 
-    fn unset(&mut self, place: &Place, state: State) {
-        if let Some(folder) = self.folder_mut(place.folder) {
-            state(folder).remove(&place.name);
+    fn unset(&mut self, dir_entry: &DirEntry, state: NamesSelector) {
+        if let Some(folder) = self.folder_mut(dir_entry.folder) {
+            state(folder).remove(&dir_entry.name);
         }
     }
 
@@ -289,17 +311,18 @@ impl Disk {
     /// moved here has left its old folder, so its arrival there must be durable too.
     pub(super) fn sync_folder(&mut self, folder: u64) -> Result<(), Errno> {
         self.folder(folder)?;
-        let mut concerned = BTreeSet::from([folder]);
+        let mut affected = BTreeSet::from([folder]);
         let mut durable = Vec::new();
         let mut later = Vec::new();
         for change in std::mem::take(&mut self.pending).into_iter().rev() {
-            if change.folders().any(|folder| concerned.contains(&folder)) {
-                concerned.extend(change.folders());
+            if change.folders().any(|folder| affected.contains(&folder)) {
+                affected.extend(change.folders());
                 durable.push(change);
             } else {
                 later.push(change);
             }
         }
+
         for change in durable.into_iter().rev() {
             self.apply(&change, |folder| &mut folder.durable);
         }
@@ -311,12 +334,14 @@ impl Disk {
     /// Returns the disk after a power cut. Each folder keeps a prefix of its unsynced changes, and each file what
     /// [`File::after_cut`] returns. Nodes without a name are lost.
     pub(super) fn after_cut(&self, rng: &mut StdRng) -> Self {
-        let mut left = self.clone();
-        left.keep_some_names(rng);
+        let mut survivor = self.clone();
+        survivor.keep_some_names(rng);
+
+        // Keep only the nodes that a durable name leads to.
         let mut reachable = BTreeMap::new();
         let mut folders = vec![ROOT];
         while let Some(number) = folders.pop() {
-            let Some(node) = left.nodes.remove(&number) else {
+            let Some(node) = survivor.nodes.remove(&number) else {
                 continue;
             };
             let Content::Folder(mut folder) = node.content else {
@@ -328,34 +353,36 @@ impl Disk {
             let content = Content::Folder(folder);
             reachable.insert(number, Node { content, ..node });
         }
-        left.pages = 0;
+
+        survivor.pages = 0;
         for node in reachable.values_mut() {
             if let Content::File(file) = &mut node.content {
                 *file = file.after_cut(rng);
-                left.pages += file.pages();
+                survivor.pages += file.pages();
             }
         }
-        left.nodes = reachable;
-        left
+        survivor.nodes = reachable;
+        survivor
     }
 
     fn keep_some_names(&mut self, rng: &mut StdRng) {
         let pending = std::mem::take(&mut self.pending);
-        let mut left: BTreeMap<u64, usize> = BTreeMap::new();
+        let mut changes_to_keep: BTreeMap<u64, usize> = BTreeMap::new();
         for folder in pending.iter().flat_map(Change::folders) {
-            *left.entry(folder).or_default() += 1;
+            *changes_to_keep.entry(folder).or_default() += 1;
         }
-        for count in left.values_mut() {
+        for count in changes_to_keep.values_mut() {
             *count = rng.random_range(0..=*count);
         }
+
         for change in &pending {
-            let kept = change.folders().all(|folder| left[&folder] > 0);
+            let is_kept = change.folders().all(|folder| changes_to_keep[&folder] > 0);
             for folder in change.folders() {
                 // After a lost change, all later changes of that folder are lost.
-                let count = left.entry(folder).or_default();
-                *count = if kept { *count - 1 } else { 0 };
+                let count = changes_to_keep.entry(folder).or_default();
+                *count = if is_kept { *count - 1 } else { 0 };
             }
-            if kept {
+            if is_kept {
                 self.apply(change, |folder| &mut folder.durable);
             }
         }

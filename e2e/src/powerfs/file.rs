@@ -13,9 +13,9 @@ const SECTOR: usize = 512;
 /// Content is kept in pieces of this many bytes.
 pub(super) const PAGE: usize = 4096;
 /// Versions of a page that are remembered between the synced one and the newest.
-const OLDER: usize = 2;
+const MAX_OLDER_VERSIONS: usize = 2;
 /// Lengths that are remembered from the synced one to the newest.
-const LENGTHS: usize = 8;
+const MAX_LENGTHS: usize = 8;
 /// A power cut keeps n in [`ODDS`] unsynced sectors. n is random for each file, so some files lose all and some none.
 const ODDS: u32 = 8;
 
@@ -51,40 +51,43 @@ impl Page {
         }
     }
 
-    fn write(&mut self, at: usize, data: &[u8]) {
+    fn write(&mut self, offset_in_page: usize, data: &[u8]) {
         if self.dirty != 0 {
-            if self.older.len() == OLDER {
+            if self.older.len() == MAX_OLDER_VERSIONS {
                 self.older.remove(0);
             }
             self.older.push(self.newest.clone());
         }
+
         if data.len() == PAGE {
             self.newest = data.try_into().ok().and_then(packed);
         } else {
             let newest = self.newest.get_or_insert_with(|| Arc::new(ZEROS));
-            Arc::make_mut(newest)[at..at + data.len()].copy_from_slice(data);
+            Arc::make_mut(newest)[offset_in_page..offset_in_page + data.len()]
+                .copy_from_slice(data);
         }
-        for sector in at / SECTOR..(at + data.len()).div_ceil(SECTOR) {
+
+        for sector in offset_in_page / SECTOR..(offset_in_page + data.len()).div_ceil(SECTOR) {
             self.dirty |= 1 << sector;
         }
     }
 
     /// Each unsynced sector is as it was synced, or as any write since then left it.
-    fn after_cut(&self, keep: u32, rng: &mut StdRng) -> Bytes {
+    fn after_cut(&self, keep_odds: u32, rng: &mut StdRng) -> Bytes {
         if self.dirty == 0 {
             return self.durable.clone();
         }
-        let mut left = *bytes(&self.durable);
+        let mut survivor = *bytes(&self.durable);
         for sector in (0..PAGE / SECTOR).filter(|sector| self.dirty & 1 << sector != 0) {
-            if rng.random_range(0..ODDS) >= keep {
+            if rng.random_range(0..ODDS) >= keep_odds {
                 continue;
             }
             let version = rng.random_range(0..2 * (self.older.len() + 1));
             let version = self.older.get(version).unwrap_or(&self.newest);
             let range = sector * SECTOR..(sector + 1) * SECTOR;
-            left[range.clone()].copy_from_slice(&bytes(version)[range]);
+            survivor[range.clone()].copy_from_slice(&bytes(version)[range]);
         }
-        packed(left)
+        packed(survivor)
     }
 }
 
@@ -145,19 +148,22 @@ impl File {
     pub(super) fn write(&mut self, offset: u64, data: &[u8]) {
         let mut rest = data;
         for (number, part) in parts(offset..offset + data.len() as u64) {
-            let (now, later) = rest.split_at(part.len());
-            rest = later;
-            self.write_page(number, part.start, now);
+            let (head, tail) = rest.split_at(part.len());
+            rest = tail;
+            self.write_page(number, part.start, head);
         }
-        self.length_is(self.len().max(offset + data.len() as u64));
+        self.record_length(self.len().max(offset + data.len() as u64));
     }
 
-    fn write_page(&mut self, number: u64, at: usize, data: &[u8]) {
+    fn write_page(&mut self, number: u64, offset_in_page: usize, data: &[u8]) {
         // Writing zeros to a hole changes nothing.
         if !self.pages.contains_key(&number) && data == &ZEROS[..data.len()] {
             return;
         }
-        self.pages.entry(number).or_default().write(at, data);
+        self.pages
+            .entry(number)
+            .or_default()
+            .write(offset_in_page, data);
         self.dirty.insert(number);
     }
 
@@ -166,7 +172,7 @@ impl File {
         if length < old {
             self.zero(length..old);
         }
-        self.length_is(length);
+        self.record_length(length);
     }
 
     /// Fills the existing part of the range with zeros. The length stays.
@@ -184,11 +190,11 @@ impl File {
         }
     }
 
-    fn length_is(&mut self, length: u64) {
+    fn record_length(&mut self, length: u64) {
         if length == self.len() {
             return;
         }
-        if self.lengths.len() == LENGTHS {
+        if self.lengths.len() == MAX_LENGTHS {
             self.lengths.remove(1);
         }
         self.lengths.push(length);
@@ -210,40 +216,42 @@ impl File {
 
     /// Returns the file after a power cut.
     pub(super) fn after_cut(&self, rng: &mut StdRng) -> Self {
-        let keep = rng.random_range(0..=ODDS);
-        let length = self.length_after_cut(keep, rng);
-        let mut left = Self {
+        let keep_odds = rng.random_range(0..=ODDS);
+        let length = self.length_after_cut(keep_odds, rng);
+        let mut survivor = Self {
             lengths: vec![length],
             ..Self::default()
         };
+
         for (number, page) in &self.pages {
-            let Some(inside) = length.checked_sub(number * PAGE as u64) else {
+            let Some(bytes_in_file) = length.checked_sub(number * PAGE as u64) else {
                 break;
             };
-            let mut data = page.after_cut(keep, rng);
+            let mut data = page.after_cut(keep_odds, rng);
             if let Some(data) = &mut data
-                && inside < PAGE as u64
+                && bytes_in_file < PAGE as u64
             {
-                Arc::make_mut(data)[inside as usize..].fill(0);
+                Arc::make_mut(data)[bytes_in_file as usize..].fill(0);
             }
-            if inside > 0 && data.is_some() {
-                left.pages.insert(*number, Page::synced(data));
+            if bytes_in_file > 0 && data.is_some() {
+                survivor.pages.insert(*number, Page::synced(data));
             }
         }
-        left
+        survivor
     }
 
     /// Picks a length that the file had since its last sync, or one between two successive lengths.
-    fn length_after_cut(&self, keep: u32, rng: &mut StdRng) -> u64 {
+    fn length_after_cut(&self, keep_odds: u32, rng: &mut StdRng) -> u64 {
         let last = self.lengths.len() - 1;
-        let chosen = match keep {
+        let chosen = match keep_odds {
             0 => 0,
             ODDS => last,
             _ => rng.random_range(0..=last),
         };
+
         let length = self.lengths[chosen];
         let next = self.lengths.get(chosen + 1).copied().unwrap_or(length);
-        if keep == 0 || next <= length {
+        if keep_odds == 0 || next <= length {
             return length;
         }
         let pages = rng.random_range(0..=(next - length) / PAGE as u64);

@@ -22,19 +22,19 @@ use nix::libc;
 
 use super::{
     Power,
-    disk::{CAPACITY, Content, Disk, Place},
+    disk::{CAPACITY, Content, DirEntry, Disk},
     file::PAGE,
 };
 
 /// All changes go through the kernel, so it may cache entries and attributes.
 const TTL: Duration = Duration::from_secs(3600);
 /// The interval at which a hung call checks whether to continue.
-const HANGS: Duration = Duration::from_millis(5);
+const HANG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const GENERATION: Generation = Generation(0);
 /// File handles: the access mode that a file was opened with.
-const READS: FileHandle = FileHandle(1);
-const WRITES: FileHandle = FileHandle(2);
-const READS_AND_WRITES: FileHandle = FileHandle(3);
+const READ_ONLY: FileHandle = FileHandle(1);
+const WRITE_ONLY: FileHandle = FileHandle(2);
+const READ_WRITE: FileHandle = FileHandle(3);
 const NAME_LENGTH: u32 = 255;
 
 /// Modes of `fallocate`.
@@ -77,16 +77,18 @@ impl Adapter {
             owners.remove(&owner.0);
             return Ok(());
         }
-        let exclusive = kind == libc::F_WRLCK;
-        let unfit = if exclusive { READS } else { WRITES };
-        if opened == unfit {
+
+        let is_exclusive = kind == libc::F_WRLCK;
+        let wrong_mode = if is_exclusive { READ_ONLY } else { WRITE_ONLY };
+        if opened == wrong_mode {
             return Err(Errno::EBADF);
         }
+
         let mut others = owners.iter().filter(|(other, _)| **other != owner.0);
-        if others.any(|(_, other)| exclusive || *other) {
+        if others.any(|(_, other)| is_exclusive || *other) {
             return Err(Errno::EAGAIN);
         }
-        owners.insert(owner.0, exclusive);
+        owners.insert(owner.0, is_exclusive);
         Ok(())
     }
 
@@ -95,31 +97,31 @@ impl Adapter {
     }
 
     /// Waits while the disk hangs. Requests are served sequentially, so later ones wait too.
-    fn wait(&self) {
-        while self.power().hangs {
-            thread::sleep(HANGS);
+    fn wait_while_hung(&self) {
+        while self.power().is_hung {
+            thread::sleep(HANG_POLL_INTERVAL);
         }
     }
 
     /// Creates a file or folder and returns its attributes.
-    fn make(
+    fn create_node(
         &self,
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
-        folder: bool,
+        is_folder: bool,
     ) -> Result<FileAttr, Errno> {
-        let place = Place::new(parent.0, name);
+        let dir_entry = DirEntry::new(parent.0, name);
         self.power().change(Some(name), |disk| {
-            let node = disk.make(place, mode as u16 & 0o7777, folder)?;
+            let node = disk.create(dir_entry, mode as u16 & 0o7777, is_folder)?;
             attributes(disk, node)
         })
     }
 
-    fn remove(&self, parent: INodeNo, name: &OsStr, folder: bool) -> Result<(), Errno> {
-        let place = Place::new(parent.0, name);
+    fn remove(&self, parent: INodeNo, name: &OsStr, is_folder: bool) -> Result<(), Errno> {
+        let dir_entry = DirEntry::new(parent.0, name);
         let mut power = self.power();
-        power.change(Some(name), |disk| disk.remove(place, folder))
+        power.change(Some(name), |disk| disk.remove(dir_entry, is_folder))
     }
 
     fn list(&self, node: u64) -> Result<u64, Errno> {
@@ -147,6 +149,7 @@ fn attributes(disk: &Disk, number: u64) -> Result<FileAttr, Errno> {
         }
         Content::Folder(_) => (FileType::Directory, 0, 0, 2),
     };
+
     Ok(FileAttr {
         ino: INodeNo(number),
         size,
@@ -167,29 +170,29 @@ fn attributes(disk: &Disk, number: u64) -> Result<FileAttr, Errno> {
     })
 }
 
-fn opened(flags: i32) -> FileHandle {
+fn access_handle(flags: i32) -> FileHandle {
     match OpenFlags(flags).acc_mode() {
-        OpenAccMode::O_RDONLY => READS,
-        OpenAccMode::O_WRONLY => WRITES,
-        OpenAccMode::O_RDWR => READS_AND_WRITES,
+        OpenAccMode::O_RDONLY => READ_ONLY,
+        OpenAccMode::O_WRONLY => WRITE_ONLY,
+        OpenAccMode::O_RDWR => READ_WRITE,
     }
 }
 
-fn empty(done: Result<(), Errno>, reply: ReplyEmpty) {
-    match done {
+fn reply_empty(result: Result<(), Errno>, reply: ReplyEmpty) {
+    match result {
         Ok(()) => reply.ok(),
         Err(error) => reply.error(error),
     }
 }
 
-fn entry(made: Result<FileAttr, Errno>, reply: ReplyEntry) {
-    match made {
+fn reply_entry(result: Result<FileAttr, Errno>, reply: ReplyEntry) {
+    match result {
         Ok(attributes) => reply.entry(&TTL, &attributes, GENERATION),
         Err(error) => reply.error(error),
     }
 }
 
-fn attr(found: Result<FileAttr, Errno>, reply: ReplyAttr) {
+fn reply_attr(found: Result<FileAttr, Errno>, reply: ReplyAttr) {
     match found {
         Ok(attributes) => reply.attr(&TTL, &attributes),
         Err(error) => reply.error(error),
@@ -199,8 +202,8 @@ fn attr(found: Result<FileAttr, Errno>, reply: ReplyAttr) {
 // `fcntl` locks, seeks and copies within the file system are not implemented, so the kernel handles them itself.
 impl Filesystem for Adapter {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        let ours = config.add_capabilities(InitFlags::FUSE_FLOCK_LOCKS);
-        ours.map_err(|_| io::Error::other("the kernel keeps the locks to itself"))
+        let requested = config.add_capabilities(InitFlags::FUSE_FLOCK_LOCKS);
+        requested.map_err(|_| io::Error::other("the kernel keeps the locks to itself"))
     }
 
     fn setlk(
@@ -222,7 +225,7 @@ impl Filesystem for Adapter {
         } else {
             self.lock(ino.0, fh, lock_owner, typ)
         };
-        empty(locked, reply);
+        reply_empty(locked, reply);
     }
 
     fn release(
@@ -238,21 +241,21 @@ impl Filesystem for Adapter {
         // The kernel names an owner if the file was locked.
         let unlocked =
             lock_owner.map_or(Ok(()), |owner| self.lock(ino.0, fh, owner, libc::F_UNLCK));
-        empty(unlocked, reply);
+        reply_empty(unlocked, reply);
     }
 
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let power = self.power();
-        let place = Place::new(parent.0, name);
+        let dir_entry = DirEntry::new(parent.0, name);
         let found = power
             .disk()
-            .and_then(|disk| attributes(disk, disk.find(&place)?));
-        entry(found, reply);
+            .and_then(|disk| attributes(disk, disk.find(&dir_entry)?));
+        reply_entry(found, reply);
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         let power = self.power();
-        attr(power.disk().and_then(|disk| attributes(disk, ino.0)), reply);
+        reply_attr(power.disk().and_then(|disk| attributes(disk, ino.0)), reply);
     }
 
     fn setattr(
@@ -282,7 +285,7 @@ impl Filesystem for Adapter {
             }
             attributes(disk, ino.0)
         });
-        attr(changed, reply);
+        reply_attr(changed, reply);
     }
 
     fn mkdir(
@@ -294,7 +297,7 @@ impl Filesystem for Adapter {
         umask: u32,
         reply: ReplyEntry,
     ) {
-        entry(self.make(parent, name, mode & !umask, true), reply);
+        reply_entry(self.create_node(parent, name, mode & !umask, true), reply);
     }
 
     fn create(
@@ -307,12 +310,12 @@ impl Filesystem for Adapter {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        match self.make(parent, name, mode & !umask, false) {
+        match self.create_node(parent, name, mode & !umask, false) {
             Ok(attributes) => reply.created(
                 &TTL,
                 &attributes,
                 GENERATION,
-                opened(flags),
+                access_handle(flags),
                 FopenFlags::FOPEN_KEEP_CACHE,
             ),
             Err(error) => reply.error(error),
@@ -320,11 +323,11 @@ impl Filesystem for Adapter {
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        empty(self.remove(parent, name, false), reply);
+        reply_empty(self.remove(parent, name, false), reply);
     }
 
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        empty(self.remove(parent, name, true), reply);
+        reply_empty(self.remove(parent, name, true), reply);
     }
 
     fn rename(
@@ -341,11 +344,12 @@ impl Filesystem for Adapter {
         if !(flags - RenameFlags::RENAME_NOREPLACE).is_empty() {
             return reply.error(Errno::EINVAL);
         }
-        let (from, to) = (Place::new(parent.0, name), Place::new(newparent.0, newname));
+        let from = DirEntry::new(parent.0, name);
+        let to = DirEntry::new(newparent.0, newname);
         let mut power = self.power();
         let renamed = power.change(Some(newname), |disk| disk.rename(from, to, replace));
         drop(power);
-        empty(renamed, reply);
+        reply_empty(renamed, reply);
     }
 
     fn link(
@@ -356,16 +360,16 @@ impl Filesystem for Adapter {
         newname: &OsStr,
         reply: ReplyEntry,
     ) {
-        let to = Place::new(newparent.0, newname);
+        let to = DirEntry::new(newparent.0, newname);
         let linked = self.power().change(Some(newname), |disk| {
             disk.link(ino.0, to)?;
             attributes(disk, ino.0)
         });
-        entry(linked, reply);
+        reply_entry(linked, reply);
     }
 
     fn open(&self, _: &Request, _: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        reply.opened(opened(flags.0), FopenFlags::FOPEN_KEEP_CACHE);
+        reply.opened(access_handle(flags.0), FopenFlags::FOPEN_KEEP_CACHE);
     }
 
     fn read(
@@ -416,15 +420,15 @@ impl Filesystem for Adapter {
     }
 
     fn fsync(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.wait();
+        self.wait_while_hung();
         let synced = self.power().sync(|disk| disk.sync_file(ino.0));
-        empty(synced, reply);
+        reply_empty(synced, reply);
     }
 
     fn fsyncdir(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.wait();
+        self.wait_while_hung();
         let synced = self.power().sync(|disk| disk.sync_folder(ino.0));
-        empty(synced, reply);
+        reply_empty(synced, reply);
     }
 
     fn opendir(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
@@ -447,6 +451,7 @@ impl Filesystem for Adapter {
             Ok(disk) => disk,
             Err(error) => return reply.error(error),
         };
+
         let listings = self.listings.lock().unwrap();
         let names = listings.get(&fh.0).into_iter().flatten();
         for ((name, node), next) in names.zip(1..).skip(offset as usize) {
@@ -496,9 +501,10 @@ impl Filesystem for Adapter {
         if mode & !(KEEP_SIZE | PUNCH_HOLE | ZERO_RANGE) != 0 {
             return reply.error(Errno::EOPNOTSUPP);
         }
+
         let end = offset.saturating_add(length);
         let mut power = self.power();
-        let done = power.change(None, |disk| {
+        let result = power.change(None, |disk| {
             disk.edit(ino.0, end, |file| {
                 if mode & (PUNCH_HOLE | ZERO_RANGE) != 0 {
                     file.zero(offset..end.min(file.len()).max(offset));
@@ -509,6 +515,6 @@ impl Filesystem for Adapter {
             })
         });
         drop(power);
-        empty(done, reply);
+        reply_empty(result, reply);
     }
 }

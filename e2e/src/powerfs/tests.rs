@@ -11,23 +11,23 @@ use rand::Rng;
 use rustix::fs::{FallocateFlags, FlockOperation, OFlags, fallocate, fcntl_lock, statvfs};
 
 use super::{
-    disk::{Disk, Place, ROOT},
+    disk::{DirEntry, Disk, ROOT},
     *,
 };
 
 /// The number of power cuts tried on one state.
 const SEEDS: u64 = 200;
 
-fn place(folder: u64, name: &str) -> Place {
-    Place::new(folder, OsStr::new(name))
+fn dir_entry(folder: u64, name: &str) -> DirEntry {
+    DirEntry::new(folder, OsStr::new(name))
 }
 
-fn make(disk: &mut Disk, folder: u64, name: &str) -> u64 {
-    disk.make(place(folder, name), 0o600, false).unwrap()
+fn create_file(disk: &mut Disk, folder: u64, name: &str) -> u64 {
+    disk.create(dir_entry(folder, name), 0o600, false).unwrap()
 }
 
-fn make_folder(disk: &mut Disk, name: &str) -> u64 {
-    disk.make(place(ROOT, name), 0o700, true).unwrap()
+fn create_folder(disk: &mut Disk, name: &str) -> u64 {
+    disk.create(dir_entry(ROOT, name), 0o700, true).unwrap()
 }
 
 fn write(disk: &mut Disk, file: u64, offset: u64, data: &[u8]) {
@@ -36,8 +36,8 @@ fn write(disk: &mut Disk, file: u64, offset: u64, data: &[u8]) {
     written.unwrap();
 }
 
-fn has(disk: &Disk, folder: u64, name: &str) -> bool {
-    disk.find(&place(folder, name)).is_ok()
+fn has_name(disk: &Disk, folder: u64, name: &str) -> bool {
+    disk.find(&dir_entry(folder, name)).is_ok()
 }
 
 fn content(disk: &Disk, file: u64) -> Vec<u8> {
@@ -45,15 +45,15 @@ fn content(disk: &Disk, file: u64) -> Vec<u8> {
 }
 
 /// Collects the results of `look` on the disks after many power cuts.
-fn seen<T: Ord>(disk: &Disk, look: impl Fn(&Disk) -> T) -> BTreeSet<T> {
+fn outcomes_of_cuts<T: Ord>(disk: &Disk, observe: impl Fn(&Disk) -> T) -> BTreeSet<T> {
     let cut = |seed| disk.after_cut(&mut StdRng::seed_from_u64(seed));
-    (0..SEEDS).map(|seed| look(&cut(seed))).collect()
+    (0..SEEDS).map(|seed| observe(&cut(seed))).collect()
 }
 
 /// A disk with a durable file of `data`.
 fn with_file(data: &[u8]) -> (Disk, u64) {
     let mut disk = Disk::new();
-    let file = make(&mut disk, ROOT, "a");
+    let file = create_file(&mut disk, ROOT, "a");
     write(&mut disk, file, 0, data);
     disk.sync_file(file).unwrap();
     disk.sync_folder(ROOT).unwrap();
@@ -61,11 +61,11 @@ fn with_file(data: &[u8]) -> (Disk, u64) {
 }
 
 #[test]
-fn a_cut_keeps_what_was_synced_and_any_part_of_the_rest() {
+fn cut_keeps_synced_and_any_unsynced_sectors() {
     let (mut disk, file) = with_file(&[1; 1536]);
     write(&mut disk, file, 512, &[2; 1024]);
-    let all = seen(&disk, |left| {
-        let data = content(left, file);
+    let outcomes = outcomes_of_cuts(&disk, |after_cut| {
+        let data = content(after_cut, file);
         assert_eq!(data.len(), 1536);
         assert!(data[..512].iter().all(|byte| *byte == 1));
         for sector in data.chunks(512) {
@@ -76,119 +76,151 @@ fn a_cut_keeps_what_was_synced_and_any_part_of_the_rest() {
         }
         (data[512], data[1024])
     });
-    assert_eq!(all, [(1, 1), (1, 2), (2, 1), (2, 2)].into());
+    assert_eq!(outcomes, [(1, 1), (1, 2), (2, 1), (2, 2)].into());
 
     disk.sync_file(file).unwrap();
-    let all = seen(&disk, |left| content(left, file));
-    assert_eq!(all.len(), 1, "what is synced is not touched");
-    assert_eq!(all.first().unwrap()[512..], [2; 1024]);
+    let outcomes = outcomes_of_cuts(&disk, |after_cut| content(after_cut, file));
+    assert_eq!(outcomes.len(), 1, "what is synced is not touched");
+    assert_eq!(outcomes.first().unwrap()[512..], [2; 1024]);
 }
 
 #[test]
-fn a_sector_may_be_as_an_earlier_write_left_it() {
+fn cut_may_keep_earlier_write_of_sector() {
     let (mut disk, file) = with_file(&[1; 512]);
     write(&mut disk, file, 0, &[2; 512]);
     write(&mut disk, file, 0, &[3; 512]);
-    let all = seen(&disk, |left| content(left, file)[0]);
-    assert_eq!(all, [1, 2, 3].into());
+    let outcomes = outcomes_of_cuts(&disk, |after_cut| content(after_cut, file)[0]);
+    assert_eq!(outcomes, [1, 2, 3].into());
 }
 
 #[test]
-fn a_length_may_be_any_on_the_way() {
+fn cut_may_keep_any_intermediate_length() {
     let (mut disk, file) = with_file(&[1; 100]);
     write(&mut disk, file, 100, &[1; 20_000]);
     disk.edit(file, 0, |file| file.set_len(50)).unwrap();
-    let all = seen(&disk, |left| content(left, file).len());
-    assert!(all.contains(&100) && all.contains(&50), "{all:?}");
-    assert!(all.iter().any(|length| *length > 4096), "{all:?}");
-    assert!(all.iter().all(|length| *length <= 20_100), "{all:?}");
+    let outcomes = outcomes_of_cuts(&disk, |after_cut| content(after_cut, file).len());
+    assert!(
+        outcomes.contains(&100) && outcomes.contains(&50),
+        "{outcomes:?}"
+    );
+    assert!(outcomes.iter().any(|length| *length > 4096), "{outcomes:?}");
+    assert!(
+        outcomes.iter().all(|length| *length <= 20_100),
+        "{outcomes:?}"
+    );
 }
 
 #[test]
-fn names_stay_in_their_order_and_a_synced_file_is_not_a_synced_name() {
+fn names_become_durable_in_order_by_folder_sync() {
     let mut disk = Disk::new();
     for name in ["a", "b"] {
-        let file = make(&mut disk, ROOT, name);
+        let file = create_file(&mut disk, ROOT, name);
         disk.sync_file(file).unwrap();
     }
-    let look = |left: &Disk| (has(left, ROOT, "a"), has(left, ROOT, "b"));
-    let all = seen(&disk, look);
-    assert_eq!(all, [(false, false), (true, false), (true, true)].into());
+    let observe = |after_cut: &Disk| {
+        (
+            has_name(after_cut, ROOT, "a"),
+            has_name(after_cut, ROOT, "b"),
+        )
+    };
+    let outcomes = outcomes_of_cuts(&disk, observe);
+    assert_eq!(
+        outcomes,
+        [(false, false), (true, false), (true, true)].into()
+    );
     disk.sync_folder(ROOT).unwrap();
-    assert_eq!(seen(&disk, look), [(true, true)].into());
-    disk.remove(place(ROOT, "a"), false).unwrap();
-    assert_eq!(seen(&disk, look), [(false, true), (true, true)].into());
+    assert_eq!(outcomes_of_cuts(&disk, observe), [(true, true)].into());
+    disk.remove(dir_entry(ROOT, "a"), false).unwrap();
+    assert_eq!(
+        outcomes_of_cuts(&disk, observe),
+        [(false, true), (true, true)].into()
+    );
 }
 
 #[test]
-fn folders_keep_their_changes_apart() {
+fn folders_lose_changes_independently() {
     let mut disk = Disk::new();
-    let (first, second) = (make_folder(&mut disk, "1"), make_folder(&mut disk, "2"));
+    let first = create_folder(&mut disk, "1");
+    let second = create_folder(&mut disk, "2");
     disk.sync_folder(ROOT).unwrap();
-    make(&mut disk, first, "a");
-    make(&mut disk, second, "b");
-    let look = |left: &Disk| (has(left, first, "a"), has(left, second, "b"));
-    assert_eq!(seen(&disk, look).len(), 4);
+    create_file(&mut disk, first, "a");
+    create_file(&mut disk, second, "b");
+    let observe = |after_cut: &Disk| {
+        (
+            has_name(after_cut, first, "a"),
+            has_name(after_cut, second, "b"),
+        )
+    };
+    assert_eq!(outcomes_of_cuts(&disk, observe).len(), 4);
     disk.sync_folder(second).unwrap();
-    assert_eq!(seen(&disk, look), [(false, true), (true, true)].into());
+    assert_eq!(
+        outcomes_of_cuts(&disk, observe),
+        [(false, true), (true, true)].into()
+    );
 }
 
 #[test]
-fn a_rename_may_be_undone_and_is_never_half_done() {
+fn rename_is_atomic_across_cut() {
     let (mut disk, _) = with_file(b"new");
-    let old = make(&mut disk, ROOT, "b");
+    let old = create_file(&mut disk, ROOT, "b");
     disk.sync_folder(ROOT).unwrap();
-    disk.rename(place(ROOT, "a"), place(ROOT, "b"), true)
+    disk.rename(dir_entry(ROOT, "a"), dir_entry(ROOT, "b"), true)
         .unwrap();
-    let look = |left: &Disk| {
-        let replaced = left.find(&place(ROOT, "b")).unwrap() != old;
-        assert_eq!(replaced, !has(left, ROOT, "a"));
+    let observe = |after_cut: &Disk| {
+        let replaced = after_cut.find(&dir_entry(ROOT, "b")).unwrap() != old;
+        assert_eq!(replaced, !has_name(after_cut, ROOT, "a"));
         replaced
     };
-    assert_eq!(seen(&disk, look).len(), 2);
+    assert_eq!(outcomes_of_cuts(&disk, observe).len(), 2);
     disk.sync_folder(ROOT).unwrap();
-    assert_eq!(seen(&disk, look), [true].into());
+    assert_eq!(outcomes_of_cuts(&disk, observe), [true].into());
 }
 
 #[test]
-fn a_move_between_folders_happens_in_both_or_in_none() {
+fn move_between_folders_is_atomic_across_cut() {
     let (mut disk, _) = with_file(b"x");
-    let to = make_folder(&mut disk, "to");
+    let to = create_folder(&mut disk, "to");
     disk.sync_folder(ROOT).unwrap();
-    make(&mut disk, ROOT, "before");
-    disk.rename(place(ROOT, "a"), place(to, "b"), true).unwrap();
-    let look = |left: &Disk| {
-        assert!(has(left, ROOT, "a") != has(left, to, "b"));
-        has(left, to, "b")
+    create_file(&mut disk, ROOT, "before");
+    disk.rename(dir_entry(ROOT, "a"), dir_entry(to, "b"), true)
+        .unwrap();
+    let observe = |after_cut: &Disk| {
+        assert!(has_name(after_cut, ROOT, "a") != has_name(after_cut, to, "b"));
+        has_name(after_cut, to, "b")
     };
-    assert_eq!(seen(&disk, look).len(), 2);
+    assert_eq!(outcomes_of_cuts(&disk, observe).len(), 2);
     disk.sync_folder(to).unwrap();
-    assert_eq!(seen(&disk, look), [true].into());
-    let before = seen(&disk, |left| has(left, ROOT, "before"));
+    assert_eq!(outcomes_of_cuts(&disk, observe), [true].into());
+    let before = outcomes_of_cuts(&disk, |after_cut| has_name(after_cut, ROOT, "before"));
     assert_eq!(before, [true].into(), "it came before");
 }
 
 #[test]
-fn what_has_no_name_is_lost_with_its_content() {
+fn cut_drops_nodes_without_name() {
     let mut disk = Disk::new();
-    let folder = make_folder(&mut disk, "folder");
-    make(&mut disk, folder, "a");
+    let folder = create_folder(&mut disk, "folder");
+    create_file(&mut disk, folder, "a");
     disk.sync_folder(folder).unwrap();
-    let all = seen(&disk, |left| {
-        assert_eq!(has(left, ROOT, "folder"), left.folder(folder).is_ok());
-        left.folder(folder).is_ok() && has(left, folder, "a")
+    let outcomes = outcomes_of_cuts(&disk, |after_cut| {
+        assert_eq!(
+            has_name(after_cut, ROOT, "folder"),
+            after_cut.folder(folder).is_ok()
+        );
+        after_cut.folder(folder).is_ok() && has_name(after_cut, folder, "a")
     });
-    assert_eq!(all, [false, true].into());
+    assert_eq!(outcomes, [false, true].into());
 }
 
 #[test]
-fn a_file_is_what_was_written() {
+fn random_edits_match_model() {
     let mut rng = StdRng::seed_from_u64(1);
     let mut disk = Disk::new();
-    let file = make(&mut disk, ROOT, "a");
+    let file = create_file(&mut disk, ROOT, "a");
     let mut model: Vec<u8> = Vec::new();
+
     for _ in 0..4000 {
-        let (from, length) = (rng.random_range(0..30_000), rng.random_range(0..9_000));
+        let from = rng.random_range(0..30_000);
+        let length = rng.random_range(0..9_000);
         let to = from + length;
         match rng.random_range(0..8) {
             0 => {
@@ -198,13 +230,15 @@ fn a_file_is_what_was_written() {
             1 => {
                 let range = from as u64..to as u64;
                 disk.edit(file, 0, |file| file.zero(range)).unwrap();
-                let (from, to) = (from.min(model.len()), to.min(model.len()));
+                let from = from.min(model.len());
+                let to = to.min(model.len());
                 model[from..to].fill(0);
             }
             2 => disk.sync_file(file).unwrap(),
             3 => {
                 let read = disk.file(file).unwrap().read(from as u64, length);
-                let (from, to) = (from.min(model.len()), to.min(model.len()));
+                let from = from.min(model.len());
+                let to = to.min(model.len());
                 assert!(read == model[from..to]);
             }
             _ => {
@@ -216,13 +250,14 @@ fn a_file_is_what_was_written() {
                 model[from..to].fill(byte);
             }
         }
+
         assert!(content(&disk, file) == model);
         if rng.random_range(0..20) == 0 {
             disk.sync_file(file).unwrap();
             disk.sync_folder(ROOT).unwrap();
-            let left = disk.after_cut(&mut rng);
-            assert!(content(&left, file) == model);
-            disk = left;
+            let after_cut = disk.after_cut(&mut rng);
+            assert!(content(&after_cut, file) == model);
+            disk = after_cut;
         }
     }
 }
@@ -232,7 +267,7 @@ fn sync(folder: &Path) {
 }
 
 #[test]
-fn the_kernel_sees_what_the_cut_left() {
+fn mount_shows_synced_data_after_cut() {
     let mut power = PowerFs::new(1);
     let kept = power.path().join("kept");
     fs::create_dir(&kept).unwrap();
@@ -242,6 +277,7 @@ fn the_kernel_sees_what_the_cut_left() {
     file.sync_all().unwrap();
     sync(&kept);
     drop(file);
+
     let mut without_name = 0;
     for _ in 0..20 {
         let new = kept.join("new");
@@ -261,6 +297,7 @@ fn the_kernel_sees_what_the_cut_left() {
         let _ = fs::remove_file(&new);
         sync(&kept);
     }
+
     assert!((1..20).contains(&without_name), "{without_name} of 20");
     let copy = tempfile::tempdir().unwrap();
     power.save(copy.path()).unwrap();
@@ -271,7 +308,7 @@ fn the_kernel_sees_what_the_cut_left() {
 }
 
 #[test]
-fn a_cut_comes_with_the_call_that_was_asked_for() {
+fn armed_cut_fails_the_chosen_call() {
     let mut power = PowerFs::new(2);
     let path = power.path().join("a.log");
     power.arm(Moment::Name(".log", 2));
@@ -282,6 +319,7 @@ fn a_cut_comes_with_the_call_that_was_asked_for() {
     assert!(power.is_cut());
     drop(file);
     power.power_on();
+
     power.arm(Moment::Calls(0));
     assert!(File::create(&path).is_err());
     assert!(power.is_cut());
@@ -289,7 +327,7 @@ fn a_cut_comes_with_the_call_that_was_asked_for() {
 
 /// Covers the calls that RocksDB and the log make besides reads and writes.
 #[test]
-fn it_does_what_a_server_asks_for() {
+fn mount_supports_direct_io_fallocate_and_locks() {
     let power = PowerFs::new(3);
     let path = power.path().join("direct");
     let direct = OFlags::DIRECT.bits() as i32;

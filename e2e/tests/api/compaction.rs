@@ -20,7 +20,7 @@ const RETENTION: &str = "--auto-compaction-retention=1s";
 const WRITES: i64 = 20;
 
 /// The compact revision that a watcher from the first revision receives, or 0 if nothing is compacted.
-async fn compacted(url: &str) -> i64 {
+async fn compact_revision(url: &str) -> i64 {
     let request = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
             key: "a".into(),
@@ -31,8 +31,8 @@ async fn compacted(url: &str) -> i64 {
     let mut watch = WatchClient::new(client::channel(url));
     let (requests, receiver) = tokio::sync::mpsc::channel(1);
     requests.send(request).await.unwrap();
-    let requests_of = tokio_stream::wrappers::ReceiverStream::new(receiver);
-    let mut stream = watch.watch(requests_of).await.unwrap().into_inner();
+    let request_stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
+    let mut stream = watch.watch(request_stream).await.unwrap().into_inner();
     let created = stream.message().await.unwrap().unwrap();
     assert!(created.created && !created.canceled, "{created:?}");
     // The next response has either events of the key that each store has, or the compact revision.
@@ -43,16 +43,19 @@ async fn compacted(url: &str) -> i64 {
 async fn wait_compacted(url: &str, revision: i64) {
     let began = Instant::now();
     loop {
-        let at = compacted(url).await;
-        if at == revision {
+        let current = compact_revision(url).await;
+        if current == revision {
             return;
         }
-        assert!(began.elapsed() < LIMIT, "compacted at {at}, not {revision}");
+        assert!(
+            began.elapsed() < LIMIT,
+            "compacted at {current}, not {revision}"
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn write(url: &str) {
+async fn write_revisions(url: &str) {
     for n in 0..WRITES {
         client::put(url, "a", &n.to_string()).await;
     }
@@ -60,15 +63,17 @@ async fn write(url: &str) {
 
 /// History older than the retention is compacted, current keys stay, and no further compaction follows.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_history_is_compacted_when_it_is_old_enough() {
+async fn periodic_compaction_drops_history_past_retention() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let server = Server::start(kind, folder.path(), &[RETENTION]);
-        write(server.url()).await;
+        write_revisions(server.url()).await;
         wait_compacted(server.url(), 1 + WRITES).await;
+
         let last = (WRITES - 1).to_string();
         let found = client::get(server.url(), "a", false).await;
         assert_eq!(found, Some(last), "{kind:?}");
+
         let old = RangeRequest {
             key: "a".into(),
             revision: WRITES,
@@ -77,6 +82,7 @@ async fn a_history_is_compacted_when_it_is_old_enough() {
         let mut kv = KvClient::new(client::channel(server.url()));
         let refused = kv.range(old).await.unwrap_err();
         assert_eq!(refused.code(), Code::OutOfRange, "{kind:?}: {refused}");
+
         let log = server.log();
         for line in [
             "starting auto periodic compaction",
@@ -91,7 +97,7 @@ async fn a_history_is_compacted_when_it_is_old_enough() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_leader_compacts() {
     for _ in 0..ATTEMPTS {
-        if one_leader_compacts().await {
+        if check_only_leader_compacts().await {
             return;
         }
     }
@@ -99,29 +105,32 @@ async fn only_the_leader_compacts() {
 }
 
 /// Returns false if the leader changed meanwhile, which makes the attempt inconclusive.
-async fn one_leader_compacts() -> bool {
+async fn check_only_leader_compacts() -> bool {
     let folder = tempfile::tempdir().unwrap();
     let flags = vec![RETENTION.to_owned()];
-    let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
-    let members = members.map(|member| member.with_flags(flags.clone()));
+    let members = ["a", "b", "c"]
+        .map(|name| Member::new(Kind::Cairn, name))
+        .map(|member| member.with_flags(flags.clone()));
     let servers = Server::found(folder.path(), &members);
+
     let url = servers[0].url().to_owned();
     let before = client::status(&url).await;
-    write(&url).await;
+    write_revisions(&url).await;
     for server in &servers {
         wait_compacted(server.url(), 1 + WRITES).await;
     }
-    let mut compact = Vec::new();
+
+    let mut compacting_members = Vec::new();
     for server in &servers {
         let status = client::status(server.url()).await;
         if (status.leader, status.raft_term) != (before.leader, before.raft_term) {
             return false;
         }
         if server.log().contains("auto periodic compaction") {
-            compact.push(status.header.unwrap().member_id);
+            compacting_members.push(status.header.unwrap().member_id);
         }
     }
-    assert_eq!(compact, [before.leader]);
+    assert_eq!(compacting_members, [before.leader]);
     true
 }
 
@@ -157,18 +166,19 @@ async fn assert_same_history(servers: [&Server; 2], revisions: [i64; 3]) {
             "at {revision}"
         );
     }
-    client::agree(&servers.map(Server::url)).await;
+    client::wait_for_equal_hashes(&servers.map(Server::url)).await;
 }
 
 /// The engine deletes such a history in ranges, between the keys that change meanwhile. A rollback must read those too.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_compaction_keeps_the_changes_beside_it() {
+async fn long_compaction_keeps_concurrent_writes() {
     const KEYS: usize = 20_000;
     const TXN_KEYS: usize = 100;
     const COMPACTED: i64 = 1 + (2 * KEYS / TXN_KEYS) as i64;
-    let [of_etcd, of_cairn] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let etcd = Server::start(Kind::Etcd, of_etcd.path(), &[]);
-    let mut cairn = Server::start(Kind::Cairn, of_cairn.path(), &[]);
+    let [etcd_folder, cairn_folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let etcd = Server::start(Kind::Etcd, etcd_folder.path(), &[]);
+    let mut cairn = Server::start(Kind::Cairn, cairn_folder.path(), &[]);
+
     for url in [etcd.url(), cairn.url()] {
         for first in (0..2 * KEYS).step_by(TXN_KEYS) {
             put_all(url, (first % KEYS..).take(TXN_KEYS)).await;
@@ -185,16 +195,18 @@ async fn a_long_compaction_keeps_the_changes_beside_it() {
         };
         tokio::join!(compaction, changes).0.unwrap();
     }
+
     let revisions = [0, 10, 20].map(|changes| COMPACTED + changes);
     assert_same_history([&etcd, &cairn], revisions).await;
     cairn.kill();
     cairn.restart();
     assert_same_history([&etcd, &cairn], revisions).await;
     assert!(cairn.stop().success());
+
     let release = previous::newest();
     if release.program("cairn").is_none() {
         return println!("{} is not in this clone: not tried", release.commit());
     }
-    let before = Server::start(Kind::CairnBefore(release), of_cairn.path(), &[]);
-    assert_same_history([&etcd, &before], revisions).await;
+    let previous_release = Server::start(Kind::CairnBefore(release), cairn_folder.path(), &[]);
+    assert_same_history([&etcd, &previous_release], revisions).await;
 }

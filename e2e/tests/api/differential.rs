@@ -16,9 +16,16 @@ use proto::{
         MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
         PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
         WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        auth_client::AuthClient, cluster_client::ClusterClient, compare::TargetUnion,
-        kv_client::KvClient, lease_client::LeaseClient, maintenance_client::MaintenanceClient,
-        request_op::Request, response_op::Response, watch_client::WatchClient,
+        auth_client::AuthClient,
+        cluster_client::ClusterClient,
+        compare::TargetUnion,
+        kv_client::KvClient,
+        lease_client::LeaseClient,
+        maintenance_client::MaintenanceClient,
+        range_request::{SortOrder, SortTarget},
+        request_op::Request,
+        response_op::Response,
+        watch_client::WatchClient,
         watch_request::RequestUnion,
     },
     health::{HealthCheckRequest, HealthListRequest, health_client::HealthClient},
@@ -33,14 +40,14 @@ use tonic_prost::ProstCodec;
 /// Requests to each server in the gate.
 const REQUESTS: usize = 15_000;
 /// Requests between two comparisons of the watchers and hashes.
-const ROUND: usize = 500;
+const REQUESTS_PER_ROUND: usize = 500;
 /// How long watchers may take to receive all events.
-const SETTLE: Duration = Duration::from_secs(20);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(20);
 /// A watcher that receives the event of this key has received all earlier events.
-const BARRIER: &str = "\u{7f}barrier";
+const BARRIER_KEY: &str = "\u{7f}barrier";
 
 /// One server's clients.
-struct Side {
+struct Clients {
     kv: KvClient<Channel>,
     lease: LeaseClient<Channel>,
     cluster: ClusterClient<Channel>,
@@ -51,13 +58,16 @@ struct Side {
     _folder: tempfile::TempDir,
 }
 
-impl Side {
+impl Clients {
     async fn start(kind: Kind) -> Self {
         let folder = tempfile::tempdir().unwrap();
         // Other tests cover durability. Here fsync would only cost time.
         let server = Server::start(kind, folder.path(), &["--unsafe-no-fsync=true"]);
-        let channel = Channel::from_shared(server.url().to_owned()).unwrap();
-        let channel = channel.connect().await.unwrap();
+        let channel = Channel::from_shared(server.url().to_owned())
+            .unwrap()
+            .connect()
+            .await
+            .unwrap();
         Self {
             kv: KvClient::new(channel.clone()).max_decoding_message_size(64 << 20),
             lease: LeaseClient::new(channel.clone()),
@@ -76,7 +86,7 @@ type CallResult<T> = Result<T, (tonic::Code, String)>;
 
 type RangeResult = CallResult<RangeResponse>;
 
-fn answer<T>(result: Result<tonic::Response<T>, Status>) -> CallResult<T> {
+fn comparable<T>(result: Result<tonic::Response<T>, Status>) -> CallResult<T> {
     match result {
         Ok(response) => Ok(response.into_inner()),
         Err(status) => Err((status.code(), status.message().to_owned())),
@@ -84,7 +94,11 @@ fn answer<T>(result: Result<tonic::Response<T>, Status>) -> CallResult<T> {
 }
 
 /// Compares two responses. `what` identifies the request.
-fn same<T: PartialEq + Debug>(what: &dyn Debug, cairn: &CallResult<T>, etcd: &CallResult<T>) {
+fn assert_same<T: PartialEq + Debug>(
+    what: &dyn Debug,
+    cairn: &CallResult<T>,
+    etcd: &CallResult<T>,
+) {
     assert!(
         cairn == etcd,
         "to {what:?}\n cairn: {cairn:?}\n etcd:  {etcd:?}"
@@ -94,33 +108,37 @@ fn same<T: PartialEq + Debug>(what: &dyn Debug, cairn: &CallResult<T>, etcd: &Ca
 /// A watcher on both servers.
 struct Watcher {
     request: WatchCreateRequest,
-    seen: [Seen; 2],
+    streams: [WatchStream; 2],
 }
 
 /// What a watcher received from one server.
-struct Seen {
+struct WatchStream {
     requests: mpsc::Sender<WatchRequest>,
     responses: mpsc::UnboundedReceiver<WatchResponse>,
     task: JoinHandle<()>,
     events: Vec<Event>,
-    ended: Option<(i64, String)>,
+    cancellation: Option<(i64, String)>,
 }
 
-impl Drop for Seen {
+impl Drop for WatchStream {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Seen {
+impl WatchStream {
     async fn open(client: &mut WatchClient<Channel>, request: &WatchCreateRequest) -> Self {
         let (requests, outbound) = mpsc::channel(8);
         let create = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(request.clone())),
         };
         requests.send(create).await.unwrap();
-        let stream = client.watch(ReceiverStream::new(outbound)).await.unwrap();
-        let mut stream = stream.into_inner();
+        let mut stream = client
+            .watch(ReceiverStream::new(outbound))
+            .await
+            .unwrap()
+            .into_inner();
+
         let (sender, responses) = mpsc::unbounded_channel();
         let task = tokio::spawn(async move {
             while let Ok(Some(response)) = stream.message().await {
@@ -129,52 +147,55 @@ impl Seen {
                 }
             }
         });
-        let mut seen = Self {
+
+        let mut opened = Self {
             requests,
             responses,
             task,
             events: Vec::new(),
-            ended: None,
+            cancellation: None,
         };
         // Both must be watching before anything else happens.
-        let created = seen.next().await;
+        let created = opened.next().await;
         assert!(created.created, "{created:?}");
-        seen.take(created);
-        seen
+        opened.record(created);
+        opened
     }
 
     async fn next(&mut self) -> WatchResponse {
-        let next = tokio::time::timeout(SETTLE, self.responses.recv()).await;
+        let next = tokio::time::timeout(WATCH_TIMEOUT, self.responses.recv()).await;
         next.expect("no watch response in time").unwrap()
     }
 
-    fn take(&mut self, response: WatchResponse) {
+    fn record(&mut self, response: WatchResponse) {
         let revision = response.header.as_ref().unwrap().revision;
         for event in &response.events {
             assert!(event.kv.as_ref().unwrap().mod_revision <= revision);
         }
         self.events.extend(response.events);
         if response.canceled {
-            self.ended = Some((response.compact_revision, response.cancel_reason));
+            self.cancellation = Some((response.compact_revision, response.cancel_reason));
         }
     }
 
     /// Reads until the server reports progress up to `revision`.
-    async fn settle(&mut self, revision: i64) {
-        while self.ended.is_none() {
-            let ask = WatchRequest {
+    async fn wait_for_progress(&mut self, revision: i64) {
+        while self.cancellation.is_none() {
+            let progress_request = WatchRequest {
                 request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})),
             };
-            if self.requests.send(ask).await.is_err() {
+            if self.requests.send(progress_request).await.is_err() {
                 return;
             }
             // etcd responds to a progress request only if the watcher is synced.
-            let wait = Duration::from_millis(150);
-            while let Ok(Some(response)) = tokio::time::timeout(wait, self.responses.recv()).await {
-                let progress = response.watch_id == -1 && response.events.is_empty();
-                let at = response.header.as_ref().unwrap().revision;
-                self.take(response);
-                if progress && at >= revision {
+            let quiet_time = Duration::from_millis(150);
+            while let Ok(Some(response)) =
+                tokio::time::timeout(quiet_time, self.responses.recv()).await
+            {
+                let is_progress = response.watch_id == -1 && response.events.is_empty();
+                let reached = response.header.as_ref().unwrap().revision;
+                self.record(response);
+                if is_progress && reached >= revision {
                     return;
                 }
             }
@@ -184,8 +205,8 @@ impl Seen {
 
 /// Both servers and what is known of their state.
 struct Pair {
-    cairn: Side,
-    etcd: Side,
+    cairn: Clients,
+    etcd: Clients,
     rng: StdRng,
     revision: i64,
     compacted: i64,
@@ -201,22 +222,22 @@ macro_rules! both {
             $pair.etcd.$client.$call(request.to_owned())
         );
         $pair.requests += 1;
-        (answer(cairn), answer(etcd))
+        (comparable(cairn), comparable(etcd))
     }};
 }
 
 impl Pair {
     fn key(&mut self) -> Bytes {
-        const ODD: [&[u8]; 5] = [b"\0", b"\0\0", b"\xff", b"k1\0", b"k\xff\xff"];
+        const UNUSUAL_KEYS: [&[u8]; 5] = [b"\0", b"\0\0", b"\xff", b"k1\0", b"k\xff\xff"];
         match self.rng.random_range(0..40) {
             0 => Bytes::new(),
-            1..4 => Bytes::from_static(ODD[self.rng.random_range(0..ODD.len())]),
+            1..4 => Bytes::from_static(UNUSUAL_KEYS[self.rng.random_range(0..UNUSUAL_KEYS.len())]),
             4..12 => format!("hot{}", self.rng.random_range(0..3)).into(),
             _ => format!("k{:03}", self.rng.random_range(0..400)).into(),
         }
     }
 
-    fn end(&mut self) -> Bytes {
+    fn range_end(&mut self) -> Bytes {
         match self.rng.random_range(0..6) {
             0..3 => Bytes::new(),
             3 => Bytes::from_static(&[0]),
@@ -231,7 +252,7 @@ impl Pair {
         }
     }
 
-    fn at(&mut self) -> i64 {
+    fn random_revision(&mut self) -> i64 {
         match self.rng.random_range(0..12) {
             0 => self.revision + self.rng.random_range(0..3),
             1 => self.compacted + self.rng.random_range(-2..2),
@@ -266,15 +287,18 @@ impl Pair {
             }
         };
         let bounds = [bound(), bound(), bound(), bound()];
+
         RangeRequest {
             key: self.key(),
-            range_end: self.end(),
+            range_end: self.range_end(),
             limit: self.rng.random_range(-1..12),
-            revision: self.at(),
+            revision: self.random_revision(),
+            // 7 is an invalid order.
             sort_order: match self.rng.random_range(0..30) {
                 0 => 7,
                 n => n % 3,
             },
+            // 9 is an invalid target. 0 is the key, then come version, create revision, mod revision and value.
             sort_target: match self.rng.random_range(0..30) {
                 0 => 9,
                 n => [0, 0, 1, 2, 3, 4][n as usize % 6],
@@ -295,7 +319,7 @@ impl Pair {
             range_end: if self.rng.random_bool(0.9) {
                 Bytes::new()
             } else {
-                self.end()
+                self.range_end()
             },
             prev_kv: self.rng.random_bool(0.3),
         }
@@ -311,7 +335,7 @@ impl Pair {
             range_end: if self.rng.random_bool(0.8) {
                 Bytes::new()
             } else {
-                self.end()
+                self.range_end()
             },
             target_union: match self.rng.random_range(0..6) {
                 0 => None,
@@ -363,43 +387,20 @@ impl Pair {
     }
 
     async fn step(&mut self) {
+        // The ranges are percentages.
         match self.rng.random_range(0..100) {
             0..30 => {
                 let request = self.put_request();
                 let (cairn, etcd) = both!(self, kv.put(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
-            30..50 => {
-                let request = self.range_request();
-                // etcd's RangeStream loses keys when it sorts by anything but the key.
-                let in_order = request.sort_target == 0;
-                let (mut cairn, mut etcd) = if in_order && self.rng.random_bool(0.3) {
-                    self.in_pieces(&request).await
-                } else {
-                    both!(self, kv.range(request))
-                };
-                forget_leases(&request, &mut cairn, &etcd);
-                for answer in [&mut cairn, &mut etcd].into_iter().flatten() {
-                    settle_ties(&request, answer);
-                }
-                same(&request, &cairn, &etcd);
-            }
+            30..50 => self.range().await,
             50..60 => {
                 let request = self.delete_request();
                 let (cairn, etcd) = both!(self, kv.delete_range(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
-            60..85 => {
-                let request = self.txn_request(0);
-                let (mut cairn, mut etcd) = both!(self, kv.txn(request));
-                if let (Ok(cairn), Ok(etcd)) = (&mut cairn, &etcd) {
-                    forget_txn_leases(&request, cairn, etcd);
-                }
-                for answer in [&mut cairn, &mut etcd].into_iter().flatten() {
-                    settle_txn_ties(&request, answer);
-                }
-                same(&request, &cairn, &etcd);
-            }
+            60..85 => self.txn().await,
             85..88 => {
                 let request = LeaseGrantRequest {
                     id: self.rng.random_range(1..30),
@@ -409,13 +410,13 @@ impl Pair {
                     },
                 };
                 let (cairn, etcd) = both!(self, lease.lease_grant(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
             88..90 => {
                 let id = self.rng.random_range(1..30);
                 let request = LeaseRevokeRequest { id };
                 let (cairn, etcd) = both!(self, lease.lease_revoke(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
             90..92 => {
                 let request = LeaseTimeToLiveRequest {
@@ -423,27 +424,27 @@ impl Pair {
                     keys: true,
                 };
                 let (mut cairn, mut etcd) = both!(self, lease.lease_time_to_live(request));
-                for answer in [&mut cairn, &mut etcd].into_iter().flatten() {
+                for response in [&mut cairn, &mut etcd].into_iter().flatten() {
                     // Keys are unordered, and the TTL may drop by a second between the two responses.
-                    answer.keys.sort();
-                    answer.ttl = if answer.ttl > 0 { 1 } else { answer.ttl };
+                    response.keys.sort();
+                    response.ttl = if response.ttl > 0 { 1 } else { response.ttl };
                 }
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
             92 => self.keep_alive().await,
             93 => {
                 let request = LeaseLeasesRequest {};
                 let (mut cairn, mut etcd) = both!(self, lease.lease_leases(request));
-                for answer in [&mut cairn, &mut etcd].into_iter().flatten() {
-                    answer.leases.sort_by_key(|lease| lease.id);
+                for response in [&mut cairn, &mut etcd].into_iter().flatten() {
+                    response.leases.sort_by_key(|lease| lease.id);
                 }
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
             94 => {
                 let linearizable = self.rng.random();
                 let request = MemberListRequest { linearizable };
                 let (cairn, etcd) = both!(self, cluster.member_list(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
             95 => {
                 let request = AlarmRequest {
@@ -453,72 +454,95 @@ impl Pair {
                     alarm: 0,
                 };
                 let (cairn, etcd) = both!(self, maintenance.alarm(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
             96 => self.watch().await,
             97 => self.drop_watcher().await,
             98 => self.hash().await,
             _ => match self.rng.random_range(0..4) {
-                0 => self.extremes().await,
-                1 => self.odd_lease().await,
-                2 => self.too_much().await,
-                _ => self.out_of_place().await,
+                0 => self.send_extreme_numbers().await,
+                1 => self.grant_extreme_lease().await,
+                2 => self.send_oversized().await,
+                _ => self.send_rejected().await,
             },
         }
     }
 
-    async fn in_pieces(&mut self, request: &RangeRequest) -> (RangeResult, RangeResult) {
-        self.requests += 1;
-        let whole = async |client: &mut KvClient<Channel>| {
-            let whole = e2e::client::range_stream(client, request.clone()).await;
-            answer(whole.map(tonic::Response::new))
+    async fn range(&mut self) {
+        let request = self.range_request();
+        // etcd's RangeStream loses keys when it sorts by anything but the key.
+        let is_sorted_by_key = request.sort_target == SortTarget::Key as i32;
+        let (cairn, etcd) = if is_sorted_by_key && self.rng.random_bool(0.3) {
+            self.range_streams(&request).await
+        } else {
+            both!(self, kv.range(request))
         };
-        tokio::join!(whole(&mut self.cairn.kv), whole(&mut self.etcd.kv))
+        assert_same_range(&request, cairn, etcd);
+    }
+
+    async fn txn(&mut self) {
+        let request = self.txn_request(0);
+        let (mut cairn, mut etcd) = both!(self, kv.txn(request));
+        if let (Ok(cairn), Ok(etcd)) = (&mut cairn, &etcd) {
+            mask_txn_leases(&request, cairn, etcd);
+        }
+        for response in [&mut cairn, &mut etcd].into_iter().flatten() {
+            normalize_txn_ties(&request, response);
+        }
+        assert_same(&request, &cairn, &etcd);
+    }
+
+    async fn range_streams(&mut self, request: &RangeRequest) -> (RangeResult, RangeResult) {
+        self.requests += 1;
+        let read_merged = async |client: &mut KvClient<Channel>| {
+            let merged = e2e::client::range_stream(client, request.clone()).await;
+            comparable(merged.map(tonic::Response::new))
+        };
+        tokio::join!(
+            read_merged(&mut self.cairn.kv),
+            read_merged(&mut self.etcd.kv)
+        )
     }
 
     /// Boundary values, at which sums overflow.
     fn extreme(&mut self) -> i64 {
-        let extremes = [i64::MIN, i64::MIN + 1, -1, 0, 1, i64::MAX - 1, i64::MAX];
-        extremes[self.rng.random_range(0..extremes.len())]
+        let values = [i64::MIN, i64::MIN + 1, -1, 0, 1, i64::MAX - 1, i64::MAX];
+        values[self.rng.random_range(0..values.len())]
     }
 
-    async fn extremes(&mut self) {
+    async fn send_extreme_numbers(&mut self) {
         let mut request = self.range_request();
         request.limit = self.extreme();
-        for at in 0..5 {
-            let number = if self.rng.random_bool(0.3) {
+        for revision in [
+            &mut request.revision,
+            &mut request.min_mod_revision,
+            &mut request.max_mod_revision,
+            &mut request.min_create_revision,
+            &mut request.max_create_revision,
+        ] {
+            *revision = if self.rng.random_bool(0.3) {
                 self.extreme()
             } else {
                 0
             };
-            let of = match at {
-                0 => &mut request.revision,
-                1 => &mut request.min_mod_revision,
-                2 => &mut request.max_mod_revision,
-                3 => &mut request.min_create_revision,
-                _ => &mut request.max_create_revision,
-            };
-            *of = number;
         }
-        let (mut cairn, mut etcd) = both!(self, kv.range(request));
-        forget_leases(&request, &mut cairn, &etcd);
-        for answer in [&mut cairn, &mut etcd].into_iter().flatten() {
-            settle_ties(&request, answer);
-        }
-        same(&request, &cairn, &etcd);
+        let (cairn, etcd) = both!(self, kv.range(request));
+        assert_same_range(&request, cairn, etcd);
+
         let revision = self.extreme();
         let request = HashKvRequest { revision };
         let (cairn, etcd) = both!(self, maintenance.hash_kv(request));
-        same(&request, &cairn, &etcd);
+        assert_same(&request, &cairn, &etcd);
+
         // Not 1, which may exist.
         let id = self.extreme() & !1;
         let request = LeaseTimeToLiveRequest { id, keys: true };
         let (cairn, etcd) = both!(self, lease.lease_time_to_live(request));
-        same(&request, &cairn, &etcd);
+        assert_same(&request, &cairn, &etcd);
     }
 
     /// Grants a lease with an extreme ID or TTL. It is revoked at once, because it may expire soon.
-    async fn odd_lease(&mut self) {
+    async fn grant_extreme_lease(&mut self) {
         let id = match self.extreme() {
             // With 0 each server would choose the ID, and 1 is used by the ordinary requests.
             0 | 1 => -7,
@@ -527,13 +551,13 @@ impl Pair {
         let ttl = self.extreme();
         let request = LeaseGrantRequest { id, ttl };
         let (cairn, etcd) = both!(self, lease.lease_grant(request));
-        same(&request, &cairn, &etcd);
+        assert_same(&request, &cairn, &etcd);
         // It may have expired on one server by now.
         let _ = both!(self, lease.lease_revoke(LeaseRevokeRequest { id }));
     }
 
     /// Sends oversized requests, and transactions near the limit of operations.
-    async fn too_much(&mut self) {
+    async fn send_oversized(&mut self) {
         if self.rng.random_bool(0.1) {
             let request = PutRequest {
                 key: "large".into(),
@@ -541,57 +565,60 @@ impl Pair {
                 ..PutRequest::default()
             };
             let (cairn, etcd) = both!(self, kv.put(request));
-            same(&"a large put", &cairn, &etcd);
+            assert_same(&"a large put", &cairn, &etcd);
             return;
         }
-        let counts = |count| RequestOp {
+
+        let count_op = |count_only| RequestOp {
             request: Some(Request::RequestRange(RangeRequest {
                 key: "k".into(),
-                count_only: count,
+                count_only,
                 ..RangeRequest::default()
             })),
         };
-        let (outer, inner) = (self.rng.random_range(0..128), self.rng.random_range(0..130));
+        let outer = self.rng.random_range(0..128);
+        let inner = self.rng.random_range(0..130);
         let nested = TxnRequest {
-            failure: vec![counts(true); inner],
+            failure: vec![count_op(true); inner],
             ..TxnRequest::default()
         };
-        let mut success = vec![counts(true); outer];
+        let mut success = vec![count_op(true); outer];
         success.push(RequestOp {
             request: Some(Request::RequestTxn(nested)),
         });
+
         let request = TxnRequest {
             success,
             ..TxnRequest::default()
         };
         let (cairn, etcd) = both!(self, kv.txn(request));
-        same(&(outer, inner), &cairn, &etcd);
+        assert_same(&(outer, inner), &cairn, &etcd);
     }
 
     /// Sends requests that a single member without authentication must reject.
-    async fn out_of_place(&mut self) {
+    async fn send_rejected(&mut self) {
         let id = [0, 99, u64::MAX][self.rng.random_range(0..3)];
         match self.rng.random_range(0..10) {
             0 => {
                 let request = MemberRemoveRequest { id };
                 let (cairn, etcd) = both!(self, cluster.member_remove(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
             1 => {
                 let request = MemberPromoteRequest { id };
                 let (cairn, etcd) = both!(self, cluster.member_promote(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
             2 => {
                 let peer_ur_ls = vec!["http://127.0.0.1:9".to_owned()];
                 let request = MemberUpdateRequest { id, peer_ur_ls };
                 let (cairn, etcd) = both!(self, cluster.member_update(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
             3 => {
                 let request = MoveLeaderRequest { target_id: id };
                 let (cairn, etcd) = both!(self, maintenance.move_leader(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
             4 => {
                 const URLS: [&str; 9] = [
@@ -612,7 +639,7 @@ impl Pair {
                     is_learner: self.rng.random(),
                 };
                 let (cairn, etcd) = both!(self, cluster.member_add(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
             5 => {
                 const VERSIONS: [&str; 8] = ["", "3", "3.5", "3.5.1", "3.7", "3.8", "4.0", "x"];
@@ -621,7 +648,7 @@ impl Pair {
                     version: VERSIONS[self.rng.random_range(0..VERSIONS.len())].to_owned(),
                 };
                 let (cairn, etcd) = both!(self, maintenance.downgrade(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
             6 => {
                 let request = AlarmRequest {
@@ -631,22 +658,22 @@ impl Pair {
                     alarm: 3,
                 };
                 let (cairn, etcd) = both!(self, maintenance.alarm(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
             7 => {
                 let request = AuthenticateRequest::default();
                 let (cairn, etcd) = both!(self, auth.authenticate(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
             8 => {
                 let request = AuthEnableRequest {};
                 let (cairn, etcd) = both!(self, auth.auth_enable(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
             _ => {
                 let request = AuthUserGetRequest::default();
                 let (cairn, etcd) = both!(self, auth.user_get(request));
-                same(&request, &cairn, &etcd);
+                assert_same(&request, &cairn, &etcd);
             }
         }
     }
@@ -654,24 +681,25 @@ impl Pair {
     async fn keep_alive(&mut self) {
         let id = self.rng.random_range(1..30);
         let request = LeaseKeepAliveRequest { id };
-        let mut answers = Vec::new();
-        for side in [&mut self.cairn, &mut self.etcd] {
+        let mut responses = Vec::new();
+        for clients in [&mut self.cairn, &mut self.etcd] {
             let stream = tokio_stream::once(request);
-            let stream = side.lease.lease_keep_alive(stream).await;
+            let stream = clients.lease.lease_keep_alive(stream).await;
             let first = stream.unwrap().into_inner().message().await;
-            answers.push(first.unwrap());
+            responses.push(first.unwrap());
         }
         self.requests += 1;
-        assert_eq!(answers[0], answers[1], "keep alive of {id}");
+        assert_eq!(responses[0], responses[1], "keep alive of {id}");
     }
 
     async fn watch(&mut self) {
         if self.watchers.len() >= 12 {
             return;
         }
+
         let request = WatchCreateRequest {
             key: self.key(),
-            range_end: self.end(),
+            range_end: self.range_end(),
             start_revision: match self.rng.random_range(0..6) {
                 0 if self.rng.random_bool(0.1) => i64::MAX,
                 0 => self.revision + self.rng.random_range(1..50),
@@ -681,6 +709,7 @@ impl Pair {
                 _ => 0,
             },
             progress_notify: false,
+            // 0 filters out puts, and 1 deletes.
             filters: match self.rng.random_range(0..4) {
                 0 => vec![0],
                 1 => vec![1],
@@ -691,12 +720,13 @@ impl Pair {
             watch_id: [-2, 0, 0, 1, 2, 3, 4][self.rng.random_range(0..7)],
             fragment: self.rng.random(),
         };
+
         self.requests += 1;
-        let cairn = Seen::open(&mut self.cairn.watch, &request).await;
-        let etcd = Seen::open(&mut self.etcd.watch, &request).await;
+        let cairn = WatchStream::open(&mut self.cairn.watch, &request).await;
+        let etcd = WatchStream::open(&mut self.etcd.watch, &request).await;
         self.watchers.push(Watcher {
             request,
-            seen: [cairn, etcd],
+            streams: [cairn, etcd],
         });
     }
 
@@ -704,21 +734,23 @@ impl Pair {
         if self.watchers.is_empty() {
             return;
         }
-        self.settle().await;
+
+        self.compare_watchers().await;
         let which = self.rng.random_range(0..self.watchers.len());
         let mut watcher = self.watchers.swap_remove(which);
         self.requests += 1;
+
         let mut canceled = Vec::new();
-        for seen in &mut watcher.seen {
-            let live = seen.ended.is_none();
+        for stream in &mut watcher.streams {
+            let is_active = stream.cancellation.is_none();
             let cancel = WatchRequest {
                 request_union: Some(RequestUnion::CancelRequest(WatchCancelRequest {
                     watch_id: watcher.request.watch_id,
                 })),
             };
-            if live && seen.requests.send(cancel).await.is_ok() {
+            if is_active && stream.requests.send(cancel).await.is_ok() {
                 loop {
-                    let response = seen.next().await;
+                    let response = stream.next().await;
                     if response.canceled {
                         canceled.push(response);
                         break;
@@ -726,6 +758,7 @@ impl Pair {
                 }
             }
         }
+
         if let [cairn, etcd] = &canceled[..] {
             assert_eq!(cairn, etcd, "cancel of {:?}", watcher.request);
         }
@@ -733,71 +766,75 @@ impl Pair {
     }
 
     /// Waits until every watcher has caught up, and compares their events.
-    async fn settle(&mut self) {
-        let revision = self.revision().await;
+    async fn compare_watchers(&mut self) {
+        let revision = self.write_barrier().await;
         for watcher in &mut self.watchers {
             if watcher.request.start_revision > revision {
                 continue;
             }
-            for seen in &mut watcher.seen {
-                let settled = tokio::time::timeout(SETTLE, seen.settle(revision)).await;
+            for stream in &mut watcher.streams {
+                let settled =
+                    tokio::time::timeout(WATCH_TIMEOUT, stream.wait_for_progress(revision)).await;
                 let request = &watcher.request;
                 settled.unwrap_or_else(|_| panic!("no progress of {request:?}"));
             }
-            let [cairn, etcd] = &mut watcher.seen;
+
+            let [cairn, etcd] = &mut watcher.streams;
             // etcd reads an event's previous value when it sends the event, and finds none if a compaction came first.
             // Cairn keeps the value.
             for (ours, theirs) in cairn.events.iter_mut().zip(&etcd.events) {
-                let at = ours.kv.as_ref().unwrap().mod_revision;
-                if theirs.prev_kv.is_none() && at - 1 < self.compacted {
+                let event_revision = ours.kv.as_ref().unwrap().mod_revision;
+                if theirs.prev_kv.is_none() && event_revision - 1 < self.compacted {
                     ours.prev_kv = None;
                 }
             }
+
             let request = &watcher.request;
             assert_eq!(cairn.events, etcd.events, "events of {request:?}");
-            assert_eq!(cairn.ended, etcd.ended, "end of {request:?}");
+            assert_eq!(cairn.cancellation, etcd.cancellation, "end of {request:?}");
             cairn.events.clear();
             etcd.events.clear();
         }
     }
 
-    async fn revision(&mut self) -> i64 {
+    async fn write_barrier(&mut self) -> i64 {
         let request = PutRequest {
-            key: BARRIER.into(),
+            key: BARRIER_KEY.into(),
             ..PutRequest::default()
         };
         let (cairn, etcd) = both!(self, kv.put(request));
-        same(&request, &cairn, &etcd);
+        assert_same(&request, &cairn, &etcd);
         self.revision = cairn.unwrap().header.unwrap().revision;
         self.revision
     }
 
     async fn hash(&mut self) {
-        let revision = self.at();
+        let revision = self.random_revision();
         let request = HashKvRequest { revision };
         let (cairn, etcd) = both!(self, maintenance.hash_kv(request));
-        same(&request, &cairn, &etcd);
+        assert_same(&request, &cairn, &etcd);
     }
 
     async fn compact(&mut self) {
-        self.settle().await;
+        self.compare_watchers().await;
         let request = CompactionRequest {
             revision: match self.rng.random_range(0..9) {
                 0 => self.extreme(),
-                1..3 => self.at(),
+                1..3 => self.random_revision(),
                 _ => self.rng.random_range(self.compacted.max(1)..=self.revision),
             },
             physical: true,
         };
         let (cairn, etcd) = both!(self, kv.compact(request));
-        same(&request, &cairn, &etcd);
+        assert_same(&request, &cairn, &etcd);
         if cairn.is_ok() {
             self.compacted = request.revision;
         }
-        for at in [0, self.compacted, self.compacted - 1, self.revision] {
-            let request = HashKvRequest { revision: at };
+
+        for revision in [0, self.compacted, self.compacted - 1, self.revision] {
+            let request = HashKvRequest { revision };
             let (cairn, etcd) = both!(self, maintenance.hash_kv(request));
-            same(&request, &cairn, &etcd);
+            assert_same(&request, &cairn, &etcd);
         }
     }
 }
@@ -810,62 +847,66 @@ async fn health(server: &Server) -> String {
         let service = || HealthCheckRequest {
             service: service.to_owned(),
         };
-        results.push(format!("{:?}", answer(client.check(service()).await)));
+        results.push(format!("{:?}", comparable(client.check(service()).await)));
         let mut changes = client.watch(service()).await.unwrap().into_inner();
         results.push(format!("{:?}", changes.message().await.unwrap()));
     }
-    let all = answer(client.list(HealthListRequest {}).await);
+    let all = comparable(client.list(HealthListRequest {}).await);
     results.push(format!("{all:?}"));
     results.join("\n")
 }
 
 #[tokio::test]
-async fn health_is_reported_as_by_etcd() {
+async fn health_service_matches_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let mut results = Vec::new();
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let of_kind = folder.path().join(format!("{kind:?}"));
-        std::fs::create_dir(&of_kind).unwrap();
-        results.push(health(&Server::start(kind, &of_kind, &[])).await);
+        let kind_folder = folder.path().join(format!("{kind:?}"));
+        std::fs::create_dir(&kind_folder).unwrap();
+        results.push(health(&Server::start(kind, &kind_folder, &[])).await);
     }
     assert_eq!(results[0], results[1]);
+
     // With this feature gate, the member reports that it is not serving during a defragmentation.
     let gate = "--feature-gates=StopGRPCServiceOnDefrag=true".to_owned();
-    let member = Member::new(Kind::Cairn, "m").with_flags(vec![gate]);
-    let member = member.with_failpoints("defragBeforeCopy=sleep(\"3s\")");
+    let member = Member::new(Kind::Cairn, "m")
+        .with_flags(vec![gate])
+        .with_failpoints("defragBeforeCopy=sleep(\"3s\")");
     let mut server = member.launch(folder.path(), &[&member], "new");
     server.wait_ready();
     assert_eq!(health(&server).await, results[0]);
+
     let mut maintenance = MaintenanceClient::new(e2e::client::channel(server.url()));
     let defragmented = tokio::spawn(async move {
         maintenance.defragment(DefragmentRequest {}).await.unwrap();
     });
     e2e::client::eventually("the health status", async || {
         let output = health(&server).await;
-        let stops = output.contains("NotServing");
-        stops.then_some(()).ok_or(output)
+        let is_stopped = output.contains("NotServing");
+        is_stopped.then_some(()).ok_or(output)
     })
     .await;
+
     defragmented.await.unwrap();
     assert_eq!(health(&server).await, results[0]);
 }
 
 /// Newer clients call methods that a server may lack, and act on the error.
 #[tokio::test]
-async fn unknown_methods_are_refused_alike() {
-    let sides = [
-        Side::start(Kind::Cairn).await,
-        Side::start(Kind::Etcd).await,
+async fn unknown_methods_are_refused_like_etcd() {
+    let servers = [
+        Clients::start(Kind::Cairn).await,
+        Clients::start(Kind::Etcd).await,
     ];
     for path in ["/etcdserverpb.KV/Nothing", "/etcdserverpb.Nothing/Range"] {
         let mut results = Vec::new();
-        for side in &sides {
-            let mut client = Grpc::new(e2e::client::channel(side.server.url()));
+        for clients in &servers {
+            let mut client = Grpc::new(e2e::client::channel(clients.server.url()));
             client.ready().await.unwrap();
             let codec = ProstCodec::<RangeRequest, RangeResponse>::default();
             let request = tonic::Request::new(RangeRequest::default());
             let path = PathAndQuery::from_static(path);
-            results.push(answer(client.unary(request, path, codec).await));
+            results.push(comparable(client.unary(request, path, codec).await));
         }
         assert_eq!(results[0], results[1], "{path}");
     }
@@ -873,26 +914,30 @@ async fn unknown_methods_are_refused_alike() {
 
 /// Clients may compress their requests.
 #[tokio::test]
-async fn compressed_requests_are_taken() {
+async fn compressed_requests_match_etcd() {
     let mut results = Vec::new();
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let side = Side::start(kind).await;
-        results.push(e2e::client::compressed(side.server.url()).await);
+        let clients = Clients::start(kind).await;
+        results.push(e2e::client::send_compressed_puts(clients.server.url()).await);
     }
     assert_eq!(results[0], results[1]);
 }
 
-/// A keys-only range includes leases, which etcd 3.7.3 omits. `keys_only_has_leases` compares them with etcd 3.6.
-fn forget_leases(request: &RangeRequest, cairn: &mut RangeResult, etcd: &RangeResult) {
-    if let (Ok(cairn), Ok(etcd)) = (cairn, etcd) {
-        forget_leases_of(request, cairn, etcd);
+/// Compares two ranges, without the parts in which the servers may differ.
+fn assert_same_range(request: &RangeRequest, mut cairn: RangeResult, mut etcd: RangeResult) {
+    if let (Ok(cairn), Ok(etcd)) = (&mut cairn, &etcd) {
+        mask_range_leases(request, cairn, etcd);
     }
+    for response in [&mut cairn, &mut etcd].into_iter().flatten() {
+        normalize_ties(request, response);
+    }
+    assert_same(request, &cairn, &etcd);
 }
 
-fn forget_leases_of(request: &RangeRequest, cairn: &mut RangeResponse, etcd: &RangeResponse) {
+/// A keys-only range includes leases, which etcd 3.7.3 omits. `keys_only_range_returns_leases` compares them with etcd 3.6.
+fn mask_range_leases(request: &RangeRequest, cairn: &mut RangeResponse, etcd: &RangeResponse) {
     // etcd reads the values if it sorts by them.
-    const BY_VALUE: i32 = 4;
-    if !request.keys_only || request.sort_target == BY_VALUE {
+    if !request.keys_only || request.sort_target() == SortTarget::Value {
         return;
     }
     let has_none = etcd.kvs.iter().all(|kv| kv.lease == 0);
@@ -902,25 +947,25 @@ fn forget_leases_of(request: &RangeRequest, cairn: &mut RangeResponse, etcd: &Ra
     }
 }
 
-fn forget_txn_leases(request: &TxnRequest, cairn: &mut TxnResponse, etcd: &TxnResponse) {
+fn mask_txn_leases(request: &TxnRequest, cairn: &mut TxnResponse, etcd: &TxnResponse) {
     let branch = if cairn.succeeded {
         &request.success
     } else {
         &request.failure
     };
-    let answers = cairn.responses.iter_mut().zip(&etcd.responses);
-    for (op, (cairn, etcd)) in branch.iter().zip(answers) {
+    let responses = cairn.responses.iter_mut().zip(&etcd.responses);
+    for (op, (cairn, etcd)) in branch.iter().zip(responses) {
         match (&op.request, &mut cairn.response, &etcd.response) {
             (
                 Some(Request::RequestRange(request)),
                 Some(Response::ResponseRange(cairn)),
                 Some(Response::ResponseRange(etcd)),
-            ) => forget_leases_of(request, cairn, etcd),
+            ) => mask_range_leases(request, cairn, etcd),
             (
                 Some(Request::RequestTxn(request)),
                 Some(Response::ResponseTxn(cairn)),
                 Some(Response::ResponseTxn(etcd)),
-            ) => forget_txn_leases(request, cairn, etcd),
+            ) => mask_txn_leases(request, cairn, etcd),
             _ => {}
         }
     }
@@ -928,16 +973,16 @@ fn forget_txn_leases(request: &TxnRequest, cairn: &mut TxnResponse, etcd: &TxnRe
 
 /// Vitess treats a key without a lease as a lock that is not held. etcd 3.6 returns the leases.
 #[tokio::test]
-async fn keys_only_has_leases() {
+async fn keys_only_range_returns_leases() {
     const LEASE: i64 = 77;
     let mut results = Vec::new();
     for kind in [Kind::Cairn, Kind::Etcd36] {
-        let mut side = Side::start(kind).await;
+        let mut clients = Clients::start(kind).await;
         let grant = LeaseGrantRequest {
             id: LEASE,
             ttl: 5000,
         };
-        side.lease.lease_grant(grant).await.unwrap();
+        clients.lease.lease_grant(grant).await.unwrap();
         for (key, lease, length) in [
             ("k1", LEASE, 1),
             ("k2", 0, 1),
@@ -951,8 +996,9 @@ async fn keys_only_has_leases() {
                 lease,
                 ..PutRequest::default()
             };
-            side.kv.put(put).await.unwrap();
+            clients.kv.put(put).await.unwrap();
         }
+
         let all = RangeRequest {
             key: "k".into(),
             range_end: "l".into(),
@@ -970,8 +1016,8 @@ async fn keys_only_has_leases() {
             ..all.clone()
         };
         let newest_first = RangeRequest {
-            sort_order: 2,
-            sort_target: 3,
+            sort_order: SortOrder::Descend.into(),
+            sort_target: SortTarget::Mod.into(),
             ..all.clone()
         };
         let txn = TxnRequest {
@@ -980,46 +1026,56 @@ async fn keys_only_has_leases() {
             }],
             ..TxnRequest::default()
         };
-        let mut answers = Vec::new();
+
+        let mut responses = Vec::new();
         for request in [all, one, before, newest_first] {
-            answers.push(side.kv.range(request).await.unwrap().into_inner().kvs);
+            responses.push(clients.kv.range(request).await.unwrap().into_inner().kvs);
         }
-        let mut txn = side.kv.txn(txn).await.unwrap().into_inner();
+        let mut txn = clients.kv.txn(txn).await.unwrap().into_inner();
         match txn.responses.remove(0).response {
-            Some(Response::ResponseRange(range)) => answers.push(range.kvs),
+            Some(Response::ResponseRange(range)) => responses.push(range.kvs),
             other => panic!("{other:?}"),
         }
-        results.push(answers);
+        results.push(responses);
     }
+
     assert_eq!(results[0], results[1]);
-    let leases = |at: usize| -> Vec<i64> { results[0][at].iter().map(|kv| kv.lease).collect() };
+    let leases =
+        |index: usize| -> Vec<i64> { results[0][index].iter().map(|kv| kv.lease).collect() };
     assert_eq!(leases(0), [0, 0, LEASE]);
     assert_eq!(leases(2), [LEASE, 0, LEASE]);
     assert!(results[0].iter().flatten().all(|kv| kv.value.is_empty()));
 }
 
 /// The order of equal values is unspecified. If the sort field can have ties, only that field is compared.
-fn settle_ties(request: &RangeRequest, response: &mut RangeResponse) {
-    if request.sort_target == 0 {
+fn normalize_ties(request: &RangeRequest, response: &mut RangeResponse) {
+    if request.sort_target == SortTarget::Key as i32 {
         return;
     }
-    let by = |kv: &KeyValue| match request.sort_target {
-        1 => (kv.version, Bytes::new()),
-        2 => (kv.create_revision, Bytes::new()),
-        3 => (kv.mod_revision, Bytes::new()),
+    let sort_field = |kv: &KeyValue| match request.sort_target() {
+        SortTarget::Version => (kv.version, Bytes::new()),
+        SortTarget::Create => (kv.create_revision, Bytes::new()),
+        SortTarget::Mod => (kv.mod_revision, Bytes::new()),
         _ => (0, kv.value.clone()),
     };
-    let ordered = match request.sort_order {
-        2 => response.kvs.is_sorted_by(|a, b| by(a) >= by(b)),
-        _ => response.kvs.is_sorted_by(|a, b| by(a) <= by(b)),
+
+    let is_sorted = match request.sort_order() {
+        SortOrder::Descend => response
+            .kvs
+            .is_sorted_by(|a, b| sort_field(a) >= sort_field(b)),
+        _ => response
+            .kvs
+            .is_sorted_by(|a, b| sort_field(a) <= sort_field(b)),
     };
     // A keys-only response has no values.
-    assert!(ordered || request.keys_only, "{request:?}: {response:?}");
+    assert!(is_sorted || request.keys_only, "{request:?}: {response:?}");
+
+    // With a limit, the servers may return different keys among the ties.
     if response.more {
         for kv in &mut response.kvs {
             *kv = KeyValue {
-                version: by(kv).0,
-                value: by(kv).1,
+                version: sort_field(kv).0,
+                value: sort_field(kv).1,
                 ..KeyValue::default()
             };
         }
@@ -1028,19 +1084,19 @@ fn settle_ties(request: &RangeRequest, response: &mut RangeResponse) {
     }
 }
 
-fn settle_txn_ties(request: &TxnRequest, response: &mut TxnResponse) {
+fn normalize_txn_ties(request: &TxnRequest, response: &mut TxnResponse) {
     let branch = if response.succeeded {
         &request.success
     } else {
         &request.failure
     };
-    for (op, answer) in branch.iter().zip(&mut response.responses) {
-        match (&op.request, &mut answer.response) {
+    for (op, op_response) in branch.iter().zip(&mut response.responses) {
+        match (&op.request, &mut op_response.response) {
             (Some(Request::RequestRange(request)), Some(Response::ResponseRange(response))) => {
-                settle_ties(request, response);
+                normalize_ties(request, response);
             }
             (Some(Request::RequestTxn(request)), Some(Response::ResponseTxn(response))) => {
-                settle_txn_ties(request, response);
+                normalize_txn_ties(request, response);
             }
             _ => {}
         }
@@ -1048,24 +1104,26 @@ fn settle_txn_ties(request: &TxnRequest, response: &mut TxnResponse) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cairn_answers_as_etcd_does() {
+async fn random_requests_match_etcd() {
     let requests = setting("CAIRN_REQUESTS", REQUESTS as u64) as usize;
     let seed = setting("CAIRN_SEED", 1);
     println!("CAIRN_SEED={seed} CAIRN_REQUESTS={requests}");
+
     let mut pair = Pair {
-        cairn: Side::start(Kind::Cairn).await,
-        etcd: Side::start(Kind::Etcd).await,
+        cairn: Clients::start(Kind::Cairn).await,
+        etcd: Clients::start(Kind::Etcd).await,
         rng: StdRng::seed_from_u64(seed),
         revision: 1,
         compacted: -1,
         watchers: Vec::new(),
         requests: 0,
     };
+
     while pair.requests < requests {
-        for _ in 0..ROUND {
+        for _ in 0..REQUESTS_PER_ROUND {
             pair.step().await;
         }
-        pair.settle().await;
+        pair.compare_watchers().await;
         if pair.rng.random_bool(0.3) {
             pair.compact().await;
         }

@@ -3,7 +3,7 @@
 
 use e2e::{
     Kind,
-    suite::{EXCUSED, Ended, Suite},
+    suite::{EXCUSED, Status, Suite, second_try_remark},
 };
 
 /// The slowest tests, which only the full run includes.
@@ -16,23 +16,27 @@ const LONG: &[&str] = &[
 
 #[test]
 #[ignore = "three minutes: make full SHARD=etcd-suite"]
-fn etcds_own_tests_pass() {
+fn etcd_client_suite_passes() {
     let suite = Suite::new(Kind::Cairn, true);
-    let excused = |name: &str| EXCUSED.iter().any(|(test, _)| *test == name);
+    let is_excused = |name: &str| EXCUSED.iter().any(|(test, _)| *test == name);
     let mut tests = suite.tests();
-    let all = tests.len();
+    let total = tests.len();
     assert!(
         LONG.iter()
             .all(|long| tests.iter().any(|test| test == long))
     );
-    tests.retain(|test| !LONG.contains(&test.as_str()) && !excused(test));
-    println!("{} of {all} tests", tests.len());
+    tests.retain(|test| !LONG.contains(&test.as_str()) && !is_excused(test));
+    println!("{} of {total} tests", tests.len());
+
     let outcomes = suite.run(tests, |outcome| println!("{}", outcome.line()));
-    let failed = outcomes
+    if let Some(remark) = second_try_remark(&outcomes) {
+        println!("{remark}");
+    }
+
+    let failed: Vec<String> = outcomes
         .iter()
-        .filter(|outcome| outcome.ended == Ended::Failed);
-    let failed: Vec<String> = failed
-        .map(|outcome| format!("{}\n{}", outcome.line(), outcome.words))
+        .filter(|outcome| outcome.status == Status::Failed)
+        .map(|outcome| format!("{}\n{}", outcome.line(), outcome.failure_output))
         .collect();
     assert!(failed.is_empty(), "{}", failed.join("\n"));
 }

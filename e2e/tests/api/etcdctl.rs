@@ -10,23 +10,23 @@ use std::time::Duration;
 use e2e::{Etcdctl, Kind, Server, etcdctl::Outcome, tool};
 
 /// Both servers.
-struct Both {
+struct ServerPair {
     _folder: tempfile::TempDir,
     servers: [Server; 2],
     etcdctl: [Etcdctl; 2],
     compared: usize,
 }
 
-impl Both {
-    fn start(more: &[&str]) -> Self {
+impl ServerPair {
+    fn start(extra_flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let servers = [(Kind::Cairn, "cairn"), (Kind::Etcd, "etcd")].map(|(kind, name)| {
             let folder = folder.path().join(name);
             std::fs::create_dir(&folder).unwrap();
-            Server::start(kind, &folder, more)
+            Server::start(kind, &folder, extra_flags)
         });
         let binary = tool("etcdctl");
-        let etcdctl = [0, 1].map(|at| Etcdctl::new(&binary, servers[at].url()));
+        let etcdctl = [0, 1].map(|index| Etcdctl::new(&binary, servers[index].url()));
         Self {
             _folder: folder,
             servers,
@@ -36,13 +36,13 @@ impl Both {
     }
 
     /// Runs a command against both servers and compares the outcomes. Returns Cairn's.
-    fn same(&mut self, arguments: &[&str]) -> Outcome {
-        self.same_with(arguments, "")
+    fn compare(&mut self, arguments: &[&str]) -> Outcome {
+        self.compare_with_input(arguments, "")
     }
 
-    fn same_with(&mut self, arguments: &[&str], input: &str) -> Outcome {
-        let [cairn, etcd] = [0, 1].map(|at| {
-            let etcdctl = &self.etcdctl[at];
+    fn compare_with_input(&mut self, arguments: &[&str], input: &str) -> Outcome {
+        let [cairn, etcd] = [0, 1].map(|index| {
+            let etcdctl = &self.etcdctl[index];
             etcdctl.masked(&etcdctl.run_with(arguments, input))
         });
         self.compared += 1;
@@ -54,12 +54,17 @@ impl Both {
         cairn
     }
 
-    /// Runs a command with an argument that differs between the servers, such as an ID.
-    fn same_of(&mut self, arguments: &[&str], words: &[String; 2], place: usize) -> Outcome {
-        let [cairn, etcd] = [0, 1].map(|at| {
+    /// Runs a command with an argument that differs between the servers, such as an ID. It is inserted at `position`.
+    fn compare_inserting(
+        &mut self,
+        arguments: &[&str],
+        values: &[String; 2],
+        position: usize,
+    ) -> Outcome {
+        let [cairn, etcd] = [0, 1].map(|index| {
             let mut arguments = arguments.to_vec();
-            arguments.insert(place, &words[at]);
-            let etcdctl = &self.etcdctl[at];
+            arguments.insert(position, &values[index]);
+            let etcdctl = &self.etcdctl[index];
             etcdctl.masked(&etcdctl.run(&arguments))
         });
         self.compared += 1;
@@ -68,9 +73,9 @@ impl Both {
     }
 
     /// The `n`th word of the first output line, for each server.
-    fn words(&self, arguments: &[&str], n: usize) -> [String; 2] {
-        [0, 1].map(|at| {
-            let output = self.etcdctl[at].run(arguments).output;
+    fn nth_word(&self, arguments: &[&str], n: usize) -> [String; 2] {
+        [0, 1].map(|index| {
+            let output = self.etcdctl[index].run(arguments).output;
             let word = output.split_whitespace().nth(n);
             word.unwrap_or_else(|| panic!("{arguments:?}: {output}"))
                 .trim_end_matches(',')
@@ -80,11 +85,11 @@ impl Both {
 
     /// Adds a learner, again and again until its random ID sorts after this member's: lists are ordered by ID. Returns
     /// the learners.
-    fn same_learner(&mut self, arguments: &[&str]) -> [String; 2] {
-        let own = self.words(&["endpoint", "status"], 1);
+    fn compare_add_learner(&mut self, arguments: &[&str]) -> [String; 2] {
+        let own_ids = self.nth_word(&["endpoint", "status"], 1);
         let number = |id: &str| u64::from_str_radix(id, 16).unwrap();
-        let added = [0, 1].map(|at| {
-            let etcdctl = &self.etcdctl[at];
+        let added = [0, 1].map(|index| {
+            let etcdctl = &self.etcdctl[index];
             loop {
                 let added = etcdctl.run(arguments);
                 if added.errors.contains("member not found") {
@@ -92,36 +97,41 @@ impl Both {
                     std::thread::sleep(Duration::from_secs(1));
                     continue;
                 }
+
                 let list = etcdctl.run(&["member", "list"]).output;
                 let ids = list.lines().filter_map(|line| line.split(',').next());
-                let learner = ids.into_iter().find(|id| **id != *own[at]);
-                let learner = learner.unwrap_or_else(|| panic!("{added:?}")).to_owned();
-                if number(&learner) > number(&own[at]) {
+                let learner = ids
+                    .into_iter()
+                    .find(|id| **id != *own_ids[index])
+                    .unwrap_or_else(|| panic!("{added:?}"))
+                    .to_owned();
+                if number(&learner) > number(&own_ids[index]) {
                     return (etcdctl.masked(&added), learner);
                 }
                 let removed = etcdctl.run(&["member", "remove", &learner]);
                 assert_eq!(removed.code, 0, "{removed:?}");
             }
         });
-        let [(cairn, one), (etcd, other)] = added;
+
+        let [(cairn, cairn_learner), (etcd, etcd_learner)] = added;
         self.compared += 1;
         assert_eq!(cairn, etcd, "etcdctl {arguments:?}: cairn left, etcd right");
-        [one, other]
+        [cairn_learner, etcd_learner]
     }
 
-    fn same_watch(&mut self, arguments: &[&str], lines: usize) {
-        self.same_watch_with(arguments, "", lines);
+    fn compare_first_lines(&mut self, arguments: &[&str], lines: usize) {
+        self.compare_first_lines_with_input(arguments, "", lines);
     }
 
-    fn same_watch_with(&mut self, arguments: &[&str], input: &str, lines: usize) {
-        let [cairn, etcd] = [0, 1].map(|at| {
-            let output = self.etcdctl[at].run_until_with(arguments, input, lines);
+    fn compare_first_lines_with_input(&mut self, arguments: &[&str], input: &str, lines: usize) {
+        let [cairn, etcd] = [0, 1].map(|index| {
+            let output = self.etcdctl[index].run_until_with(arguments, input, lines);
             let outcome = Outcome {
                 code: 0,
                 output,
                 errors: String::new(),
             };
-            self.etcdctl[at].masked(&outcome).output
+            self.etcdctl[index].masked(&outcome).output
         });
         self.compared += 1;
         assert_eq!(cairn, etcd, "etcdctl {arguments:?}: cairn left, etcd right");
@@ -130,43 +140,46 @@ impl Both {
 }
 
 #[test]
-fn one_script_says_the_same_on_both() {
-    let mut both = Both::start(&[]);
-    keys(&mut both);
-    transactions(&mut both);
-    watches(&mut both);
-    endpoints(&mut both);
-    compaction(&mut both);
-    leases(&mut both);
-    members(&mut both);
-    downgrades(&mut both);
-    println!("{} commands said the same on both", both.compared);
-    assert!(both.compared > 90, "only {}", both.compared);
+fn script_output_matches_etcd() {
+    let mut pair = ServerPair::start(&[]);
+    compare_keys(&mut pair);
+    compare_transactions(&mut pair);
+    compare_watches(&mut pair);
+    compare_endpoints(&mut pair);
+    compare_compaction(&mut pair);
+    compare_leases(&mut pair);
+    compare_members(&mut pair);
+    compare_downgrades(&mut pair);
+
+    println!("{} commands said the same on both", pair.compared);
+    assert!(pair.compared > 90, "only {}", pair.compared);
     // etcd logs some rejected requests as errors.
-    for server in &both.servers[..1] {
+    for server in &pair.servers[..1] {
         assert!(!server.log().contains("\"level\":\"error\""));
     }
 }
 
 /// The cluster keeps its version: an active downgrade job would reject the remaining commands.
-fn downgrades(both: &mut Both) {
+fn compare_downgrades(pair: &mut ServerPair) {
     for release in ["3.6", "3.6.0", "3.7", "3.5", "3", "x"] {
-        both.same(&["downgrade", "validate", release]);
+        pair.compare(&["downgrade", "validate", release]);
     }
-    both.same(&["downgrade", "cancel"]);
-    both.same(&["downgrade", "enable", "3.5"]);
-    let [cairn, etcd] = both.etcdctl.each_ref().map(enable_downgrade_twice);
+    pair.compare(&["downgrade", "cancel"]);
+    pair.compare(&["downgrade", "enable", "3.5"]);
+
+    let [cairn, etcd] = pair.etcdctl.each_ref().map(enable_downgrade_twice);
     assert_eq!(cairn, etcd, "cairn left, etcd right");
     assert!(cairn[1].errors.contains("job in progress"), "{cairn:?}");
+
     // It prints the cluster version, which a timer may have lowered on one server only.
-    let [cairn, etcd] = both.etcdctl.each_ref().map(|etcdctl| {
+    let [cairn, etcd] = pair.etcdctl.each_ref().map(|etcdctl| {
         let outcome = etcdctl.masked(&etcdctl.run(&["downgrade", "cancel"]));
         let output = outcome.output.replace("version 3.6", "version 3.7");
         Outcome { output, ..outcome }
     });
     assert_eq!(cairn, etcd, "cairn left, etcd right");
     assert!(cairn.output.contains("version 3.7"), "{cairn:?}");
-    both.same(&["downgrade"]);
+    pair.compare(&["downgrade"]);
 }
 
 /// The outcomes of two requests for the same downgrade. A server lowers its cluster version on a timer, and then calls
@@ -187,30 +200,34 @@ fn enable_downgrade_twice(etcdctl: &Etcdctl) -> [Outcome; 2] {
     panic!("the cluster version was lowered in each of {ATTEMPTS} attempts");
 }
 
-fn keys(both: &mut Both) {
-    both.same(&["put", "a", "1"]);
-    both.same(&["put", "a", "2", "--prev-kv"]);
-    both.same(&["put", "b", "x", "-w", "json"]);
-    both.same(&["put", "c", "y", "-w", "fields"]);
-    both.same(&["put", "dir/1", "one"]);
-    both.same(&["put", "dir/2", "two"]);
-    both.same(&["put", "dir/3", ""]);
-    both.same_with(&["put", "from-stdin"], "many\nlines\n");
-    both.same(&["get", "dir/", "--prefix", "--stream"]);
-    both.same(&["get", "dir/", "--prefix", "--stream", "-w", "json"]);
-    both.same(&["check", "perf", "--load=none"]);
-    both.same(&["put", "a", "--ignore-value"]);
-    both.same(&["put", "none", "--ignore-value"]);
-    both.same(&["put", "none", "v", "--lease=1234"]);
-    both.same(&["put", "none", "--ignore-lease", "v"]);
-    both.same(&["put"]);
-    both.same(&["put", "", "v"]);
+fn compare_keys(pair: &mut ServerPair) {
+    pair.compare(&["put", "a", "1"]);
+    pair.compare(&["put", "a", "2", "--prev-kv"]);
+    pair.compare(&["put", "b", "x", "-w", "json"]);
+    pair.compare(&["put", "c", "y", "-w", "fields"]);
+    pair.compare(&["put", "dir/1", "one"]);
+    pair.compare(&["put", "dir/2", "two"]);
+    pair.compare(&["put", "dir/3", ""]);
+    pair.compare_with_input(&["put", "from-stdin"], "many\nlines\n");
+
+    pair.compare(&["get", "dir/", "--prefix", "--stream"]);
+    pair.compare(&["get", "dir/", "--prefix", "--stream", "-w", "json"]);
+    pair.compare(&["check", "perf", "--load=none"]);
+
+    pair.compare(&["put", "a", "--ignore-value"]);
+    pair.compare(&["put", "none", "--ignore-value"]);
+    pair.compare(&["put", "none", "v", "--lease=1234"]);
+    pair.compare(&["put", "none", "--ignore-lease", "v"]);
+    pair.compare(&["put"]);
+    pair.compare(&["put", "", "v"]);
+
     for format in ["simple", "json", "fields", "table"] {
-        both.same(&["get", "a", "-w", format]);
-        both.same(&["get", "dir/", "--prefix", "-w", format]);
-        both.same(&["get", "nothing", "-w", format]);
+        pair.compare(&["get", "a", "-w", format]);
+        pair.compare(&["get", "dir/", "--prefix", "-w", format]);
+        pair.compare(&["get", "nothing", "-w", format]);
     }
-    for more in [
+
+    for extra_flags in [
         &["a", "--print-value-only"][..],
         &["a", "--rev=2"],
         &["a", "--rev=900"],
@@ -251,18 +268,19 @@ fn keys(both: &mut Both) {
         &[],
     ] {
         let mut arguments = vec!["get"];
-        arguments.extend(more);
-        both.same(&arguments);
+        arguments.extend(extra_flags);
+        pair.compare(&arguments);
     }
-    both.same(&["del", "dir/3", "--prev-kv"]);
-    both.same(&["del", "dir/3"]);
-    both.same(&["del", "b", "c"]);
-    both.same(&["del", "dir/", "--prefix", "-w", "json"]);
-    both.same(&["del", ""]);
+
+    pair.compare(&["del", "dir/3", "--prev-kv"]);
+    pair.compare(&["del", "dir/3"]);
+    pair.compare(&["del", "b", "c"]);
+    pair.compare(&["del", "dir/", "--prefix", "-w", "json"]);
+    pair.compare(&["del", ""]);
 }
 
-fn transactions(both: &mut Both) {
-    both.same(&["put", "t", "1"]);
+fn compare_transactions(pair: &mut ServerPair) {
+    pair.compare(&["put", "t", "1"]);
     for script in [
         "value(\"t\") = \"1\"\n\nput t 2\nget t\n\nput t 3\n\n",
         "value(\"t\") = \"1\"\n\nput t 2\n\nget t\ndel t\n\n",
@@ -271,122 +289,136 @@ fn transactions(both: &mut Both) {
         "\n\nput t x\nput t y\n\n\n",
         "nonsense\n\n\n\n",
     ] {
-        both.same_with(&["txn"], script);
-        both.same_with(&["txn", "-w", "json"], script);
+        pair.compare_with_input(&["txn"], script);
+        pair.compare_with_input(&["txn", "-w", "json"], script);
     }
-    both.same(&["get", "t", "--prefix", "-w", "json"]);
+    pair.compare(&["get", "t", "--prefix", "-w", "json"]);
 }
 
-fn watches(both: &mut Both) {
-    both.same(&["put", "w/1", "a"]);
-    both.same(&["put", "w/2", "b"]);
-    both.same(&["del", "w/1"]);
-    both.same_watch(&["watch", "w/", "--prefix", "--rev=1"], 8);
-    both.same_watch(&["watch", "w/", "--prefix", "--rev=1", "--prev-kv"], 10);
-    both.same_watch(&["watch", "w/1", "--rev=1"], 5);
-    both.same_watch(&["watch", "a", "--rev=1", "-w", "json"], 1);
+fn compare_watches(pair: &mut ServerPair) {
+    pair.compare(&["put", "w/1", "a"]);
+    pair.compare(&["put", "w/2", "b"]);
+    pair.compare(&["del", "w/1"]);
+    pair.compare_first_lines(&["watch", "w/", "--prefix", "--rev=1"], 8);
+    pair.compare_first_lines(&["watch", "w/", "--prefix", "--rev=1", "--prev-kv"], 10);
+    pair.compare_first_lines(&["watch", "w/1", "--rev=1"], 5);
+    pair.compare_first_lines(&["watch", "a", "--rev=1", "-w", "json"], 1);
 }
 
 /// Fields of `endpoint status` that may differ: sizes, the share in use, raft's term and indexes.
-const LOOSE_STATUS: [usize; 7] = [4, 5, 6, 7, 10, 11, 12];
+const VARYING_STATUS_COLUMNS: [usize; 7] = [4, 5, 6, 7, 10, 11, 12];
 
-fn endpoints(both: &mut Both) {
-    both.same(&["endpoint", "health"]);
-    both.same(&["endpoint", "health", "-w", "json"]);
-    both.same(&["endpoint", "health", "--cluster"]);
-    both.same(&["endpoint", "hashkv"]);
-    both.same(&["endpoint", "hashkv", "-w", "json"]);
-    both.same(&["endpoint", "hashkv", "--rev=3"]);
-    both.same(&["endpoint", "hashkv", "--rev=9000"]);
-    both.same(&["endpoint", "status", "-w", "json"]);
-    both.same(&["endpoint", "status", "-w", "fields"]);
-    let status = [0, 1].map(|at| {
-        let etcdctl = &both.etcdctl[at];
+fn compare_endpoints(pair: &mut ServerPair) {
+    pair.compare(&["endpoint", "health"]);
+    pair.compare(&["endpoint", "health", "-w", "json"]);
+    pair.compare(&["endpoint", "health", "--cluster"]);
+    pair.compare(&["endpoint", "hashkv"]);
+    pair.compare(&["endpoint", "hashkv", "-w", "json"]);
+    pair.compare(&["endpoint", "hashkv", "--rev=3"]);
+    pair.compare(&["endpoint", "hashkv", "--rev=9000"]);
+    pair.compare(&["endpoint", "status", "-w", "json"]);
+    pair.compare(&["endpoint", "status", "-w", "fields"]);
+
+    let status = [0, 1].map(|index| {
+        let etcdctl = &pair.etcdctl[index];
         let outcome = etcdctl.masked(&etcdctl.run(&["endpoint", "status"]));
         assert_eq!(outcome.code, 0, "{}", outcome.errors);
-        let fields = outcome.output.trim().split(", ").enumerate();
-        let fields = fields.filter(|(at, _)| !LOOSE_STATUS.contains(at));
-        fields.map(|(_, of)| of.to_owned()).collect::<Vec<_>>()
+        let fields = outcome
+            .output
+            .trim()
+            .split(", ")
+            .enumerate()
+            .filter(|(column, _)| !VARYING_STATUS_COLUMNS.contains(column));
+        fields
+            .map(|(_, field)| field.to_owned())
+            .collect::<Vec<_>>()
     });
     assert_eq!(status[0], status[1]);
-    both.same(&["alarm", "list"]);
-    both.same(&["alarm", "disarm"]);
-    both.same(&["defrag"]);
-    both.same(&["move-leader", "8211f1d0f64f3269"]);
-    both.same(&["move-leader", "xyz"]);
-    both.same(&["move-leader"]);
+
+    pair.compare(&["alarm", "list"]);
+    pair.compare(&["alarm", "disarm"]);
+    pair.compare(&["defrag"]);
+    pair.compare(&["move-leader", "8211f1d0f64f3269"]);
+    pair.compare(&["move-leader", "xyz"]);
+    pair.compare(&["move-leader"]);
 }
 
-fn compaction(both: &mut Both) {
-    both.same(&["compaction", "3"]);
-    both.same(&["compaction", "3"]);
-    both.same(&["compaction", "5", "--physical"]);
-    both.same(&["compaction", "90000"]);
-    both.same(&["compaction", "x"]);
-    both.same(&["compaction"]);
-    both.same(&["get", "a", "--rev=2"]);
-    both.same(&["endpoint", "hashkv"]);
-    both.same_watch(&["watch", "a", "--rev=2"], 2);
+fn compare_compaction(pair: &mut ServerPair) {
+    pair.compare(&["compaction", "3"]);
+    pair.compare(&["compaction", "3"]);
+    pair.compare(&["compaction", "5", "--physical"]);
+    pair.compare(&["compaction", "90000"]);
+    pair.compare(&["compaction", "x"]);
+    pair.compare(&["compaction"]);
+    pair.compare(&["get", "a", "--rev=2"]);
+    pair.compare(&["endpoint", "hashkv"]);
+    pair.compare_first_lines(&["watch", "a", "--rev=2"], 2);
 }
 
-fn leases(both: &mut Both) {
-    both.same(&["lease", "list"]);
-    both.same(&["lease", "grant", "600"]);
-    both.same(&["lease", "grant", "x"]);
-    let ids = both.words(&["lease", "grant", "1000", "-w", "simple"], 1);
+fn compare_leases(pair: &mut ServerPair) {
+    pair.compare(&["lease", "list"]);
+    pair.compare(&["lease", "grant", "600"]);
+    pair.compare(&["lease", "grant", "x"]);
+
+    let ids = pair.nth_word(&["lease", "grant", "1000", "-w", "simple"], 1);
     let option = ids.clone().map(|id| format!("--lease={id}"));
-    both.same_of(&["put", "leased", "v"], &option, 3);
-    both.same_of(&["lease", "timetolive"], &ids, 2);
-    both.same_of(&["lease", "timetolive", "--keys"], &ids, 2);
-    both.same_of(&["lease", "keep-alive", "--once"], &ids, 2);
-    both.same(&["lease", "list"]);
-    both.same_of(&["lease", "revoke"], &ids, 2);
-    both.same_of(&["lease", "revoke"], &ids, 2);
-    both.same_of(&["lease", "timetolive"], &ids, 2);
-    both.same_of(&["lease", "keep-alive", "--once"], &ids, 2);
-    both.same(&["get", "leased"]);
-    both.same(&["lease", "revoke", "xyz"]);
-    both.same(&["lease", "timetolive"]);
-    both.same(&["lock", "name", "echo", "held"]);
+    pair.compare_inserting(&["put", "leased", "v"], &option, 3);
+    pair.compare_inserting(&["lease", "timetolive"], &ids, 2);
+    pair.compare_inserting(&["lease", "timetolive", "--keys"], &ids, 2);
+    pair.compare_inserting(&["lease", "keep-alive", "--once"], &ids, 2);
+    pair.compare(&["lease", "list"]);
+    pair.compare_inserting(&["lease", "revoke"], &ids, 2);
+    pair.compare_inserting(&["lease", "revoke"], &ids, 2);
+    pair.compare_inserting(&["lease", "timetolive"], &ids, 2);
+    pair.compare_inserting(&["lease", "keep-alive", "--once"], &ids, 2);
+
+    pair.compare(&["get", "leased"]);
+    pair.compare(&["lease", "revoke", "xyz"]);
+    pair.compare(&["lease", "timetolive"]);
+    pair.compare(&["lock", "name", "echo", "held"]);
     // Last, because it expires within seconds: a list could show it on one server only.
-    both.same(&["lease", "grant", "0"]);
+    pair.compare(&["lease", "grant", "0"]);
 }
 
-fn members(both: &mut Both) {
+fn compare_members(pair: &mut ServerPair) {
     for format in ["simple", "json", "fields", "table"] {
-        both.same(&["member", "list", "-w", format]);
+        pair.compare(&["member", "list", "-w", format]);
     }
-    both.same(&["member", "add"]);
-    both.same(&["member", "add", "n", "--peer-urls=nonsense"]);
-    both.same(&["member", "add", "n", "--peer-urls=http://127.0.0.1:2"]);
-    let learner = both.same_learner(&[
+
+    pair.compare(&["member", "add"]);
+    pair.compare(&["member", "add", "n", "--peer-urls=nonsense"]);
+    pair.compare(&["member", "add", "n", "--peer-urls=http://127.0.0.1:2"]);
+
+    let learner = pair.compare_add_learner(&[
         "member",
         "add",
         "n",
         "--learner",
         "--peer-urls=http://127.0.0.1:9",
     ]);
-    both.same(&[
+    pair.compare(&[
         "member",
         "add",
         "n2",
         "--learner",
         "--peer-urls=http://127.0.0.1:10",
     ]);
-    both.same(&["member", "list"]);
-    let status = both.words(&["endpoint", "status"], 1);
-    both.same_of(&["member", "promote"], &learner, 2);
-    both.same_of(&["member", "promote"], &status, 2);
-    both.same_of(
+    pair.compare(&["member", "list"]);
+
+    let voter = pair.nth_word(&["endpoint", "status"], 1);
+    pair.compare_inserting(&["member", "promote"], &learner, 2);
+    pair.compare_inserting(&["member", "promote"], &voter, 2);
+    pair.compare_inserting(
         &["member", "update", "--peer-urls=http://127.0.0.1:11"],
         &learner,
         2,
     );
-    both.same_of(&["member", "update", "--peer-urls=x"], &learner, 2);
-    both.same_of(&["member", "remove"], &learner, 2);
-    both.same_of(&["member", "remove"], &learner, 2);
-    both.same(&["member", "remove", "1234"]);
-    both.same(&["member", "remove", "xyz"]);
-    both.same(&["member", "promote", "1234"]);
-    both.same(&["member", "list"]);
+    pair.compare_inserting(&["member", "update", "--peer-urls=x"], &learner, 2);
+
+    pair.compare_inserting(&["member", "remove"], &learner, 2);
+    pair.compare_inserting(&["member", "remove"], &learner, 2);
+    pair.compare(&["member", "remove", "1234"]);
+    pair.compare(&["member", "remove", "xyz"]);
+    pair.compare(&["member", "promote", "1234"]);
+    pair.compare(&["member", "list"]);
 }

@@ -17,30 +17,30 @@ use proto::{
 };
 
 /// Both servers, with the same members.
-struct Both {
+struct ServerPair {
     cairn: Server,
     etcd: Server,
 }
 
-impl Both {
+impl ServerPair {
     fn urls(&self) -> [&str; 2] {
         [self.cairn.url(), self.etcd.url()]
     }
 
     /// Asserts that both servers return the same hash and revision, and that the hash has changed.
-    async fn same(&self, after: &str, before: &mut u32) {
+    async fn assert_same_hash(&self, step: &str, previous_hash: &mut u32) {
         // Compactions, and the two entries of a start, finish asynchronously.
-        let hash = eventually(after, async || {
+        let hash = eventually(step, async || {
             let [cairn, etcd] = [hash(self.cairn.url()).await, hash(self.etcd.url()).await];
-            let revision = |of: &HashResponse| of.header.as_ref().unwrap().revision;
-            let same = cairn.hash == etcd.hash && revision(&cairn) == revision(&etcd);
-            if same && cairn.hash != *before {
+            let revision = |response: &HashResponse| response.header.as_ref().unwrap().revision;
+            let is_equal = cairn.hash == etcd.hash && revision(&cairn) == revision(&etcd);
+            if is_equal && cairn.hash != *previous_hash {
                 Ok(cairn.hash)
             } else {
                 Err((cairn, etcd))
             }
         });
-        *before = hash.await;
+        *previous_hash = hash.await;
     }
 }
 
@@ -59,7 +59,7 @@ async fn put(url: &str, key: &str, lease: i64) {
     KvClient::new(channel(url)).put(request).await.unwrap();
 }
 
-async fn write(url: &str) {
+async fn write_keys(url: &str) {
     for n in 0..200 {
         put(url, &format!("k{}", n % 50), 0).await;
     }
@@ -72,7 +72,7 @@ async fn write(url: &str) {
     kv.delete_range(delete).await.unwrap();
 }
 
-async fn lease(url: &str) {
+async fn use_leases(url: &str) {
     let mut leases = LeaseClient::new(channel(url));
     for id in [7, 8, 9] {
         let grant = LeaseGrantRequest { id, ttl: 3600 };
@@ -103,7 +103,7 @@ async fn alarm(url: &str, action: AlarmAction) {
 }
 
 /// Users without passwords, because password hashes are salted.
-async fn users(url: &str) {
+async fn add_users(url: &str) {
     let mut auth = AuthClient::new(channel(url));
     for name in ["root", "ann"] {
         let user = AuthUserAddRequest {
@@ -113,12 +113,14 @@ async fn users(url: &str) {
         };
         auth.user_add(user).await.unwrap();
     }
+
     for name in ["root", "reader"] {
         let role = AuthRoleAddRequest {
             name: name.to_owned(),
         };
         auth.role_add(role).await.unwrap();
     }
+
     let permission = AuthRoleGrantPermissionRequest {
         name: "reader".to_owned(),
         perm: Some(Permission {
@@ -128,6 +130,7 @@ async fn users(url: &str) {
         }),
     };
     auth.role_grant_permission(permission).await.unwrap();
+
     for (user, role) in [("root", "root"), ("ann", "reader")] {
         let grant = AuthUserGrantRoleRequest {
             user: user.to_owned(),
@@ -138,50 +141,56 @@ async fn users(url: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_hash_of_the_whole_state_is_etcds() {
+async fn state_hash_matches_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let [cairn, etcd] = [(Kind::Cairn, "cairn"), (Kind::Etcd, "etcd")].map(|(kind, name)| {
         let folder = folder.path().join(name);
         std::fs::create_dir(&folder).unwrap();
         Server::start(kind, &folder, &[])
     });
-    let mut both = Both { cairn, etcd };
-    let mut last = 0;
-    both.same("the start", &mut last).await;
-    for url in both.urls() {
-        write(url).await;
+    let mut pair = ServerPair { cairn, etcd };
+    let mut last_hash = 0;
+    pair.assert_same_hash("the start", &mut last_hash).await;
+
+    for url in pair.urls() {
+        write_keys(url).await;
     }
-    both.same("writes", &mut last).await;
-    for url in both.urls() {
-        lease(url).await;
+    pair.assert_same_hash("writes", &mut last_hash).await;
+
+    for url in pair.urls() {
+        use_leases(url).await;
     }
-    both.same("leases", &mut last).await;
-    for url in both.urls() {
+    pair.assert_same_hash("leases", &mut last_hash).await;
+
+    for url in pair.urls() {
         compact(url).await;
     }
-    both.same("a compaction", &mut last).await;
+    pair.assert_same_hash("a compaction", &mut last_hash).await;
+
     for action in [AlarmAction::Activate, AlarmAction::Deactivate] {
-        for url in both.urls() {
+        for url in pair.urls() {
             alarm(url, action).await;
         }
-        both.same("an alarm", &mut last).await;
+        pair.assert_same_hash("an alarm", &mut last_hash).await;
     }
-    for url in both.urls() {
-        users(url).await;
+
+    for url in pair.urls() {
+        add_users(url).await;
     }
-    both.same("users", &mut last).await;
-    let kept = last;
-    for server in [&mut both.cairn, &mut both.etcd] {
+    pair.assert_same_hash("users", &mut last_hash).await;
+
+    let before_restart = last_hash;
+    for server in [&mut pair.cairn, &mut pair.etcd] {
         assert!(server.stop().code().is_none_or(|code| code == 0));
         server.restart();
     }
-    let mut none = 0;
-    both.same("a restart", &mut none).await;
-    assert_eq!(none, kept);
+    let mut after_restart = 0;
+    pair.assert_same_hash("a restart", &mut after_restart).await;
+    assert_eq!(after_restart, before_restart);
 
     // Only root may call it.
     let mut refusals = Vec::new();
-    for url in both.urls() {
+    for url in pair.urls() {
         let mut auth = AuthClient::new(channel(url));
         auth.auth_enable(AuthEnableRequest {}).await.unwrap();
         let mut maintenance = MaintenanceClient::new(channel(url));

@@ -26,7 +26,7 @@ use crate::{
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const PUT: &str = "/etcdserverpb.KV/Put";
 /// The length of a gRPC message's prefix.
-const PREFIX: usize = 5;
+const GRPC_PREFIX_BYTES: usize = 5;
 
 fn port_of(url: &str) -> u16 {
     url.rsplit_once(':').unwrap().1.parse().unwrap()
@@ -54,13 +54,14 @@ fn get(key: &'static str) -> RangeRequest {
 }
 
 #[test]
-fn h2spec_finds_nothing_but_the_shared_port() {
+fn h2spec_passes_except_invalid_preface() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(
         Kind::Cairn,
         folder.path(),
         &["--max-concurrent-streams=100"],
     );
+
     // h2spec exits with 1 after any failure, so its report decides.
     let mut h2spec = Command::new("sh");
     h2spec
@@ -73,6 +74,7 @@ fn h2spec_finds_nothing_but_the_shared_port() {
         "--host=127.0.0.1",
     ]);
     h2spec.arg(format!("--port={}", port_of(server.url())));
+
     let report = run(h2spec, folder.path(), 4 * LIMIT);
     let (_, failures) = report.split_once("Failures:").unwrap();
     let failed = failures
@@ -87,7 +89,7 @@ fn h2spec_finds_nothing_but_the_shared_port() {
 /// Over a unix socket, gRPC's C core sends the escaped path as the authority, and gRPC for Java the path itself. With
 /// several endpoints, some clients send their list.
 #[tokio::test]
-async fn any_authority_is_served_as_by_etcd() {
+async fn any_authority_is_served_like_etcd() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let socket = format!("unix://{}", folder.path().join("socket").display());
@@ -95,6 +97,7 @@ async fn any_authority_is_served_as_by_etcd() {
         let listen = format!("--listen-client-urls={tcp},{socket}");
         let _server = Server::start(kind, folder.path(), &[&listen]);
         let (_proxy, proxy) = start_proxy(folder.path(), &tcp);
+
         for url in [&socket, &tcp, &proxy] {
             let mut raw = Raw::open(url).await;
             let authorities = [
@@ -106,26 +109,31 @@ async fn any_authority_is_served_as_by_etcd() {
             let paths = [RANGE, "/etcdserverpb.KV/RangeStream"];
             let calls = authorities
                 .into_iter()
-                .flat_map(|of| paths.map(|path| (of, path)));
+                .flat_map(|authority| paths.map(|path| (authority, path)));
             for ((authority, path), stream) in calls.zip((1..).step_by(2)) {
                 let mut frames = call_to(authority, stream, path, &[]);
                 frames.extend(frame(DATA, END_STREAM, stream, &framed(&get("k"))));
                 raw.send(&frames).await.unwrap();
                 let body = raw.next_body().await;
-                assert!(body.len() > PREFIX, "{kind:?} {url} {authority} {path}");
+                assert!(
+                    body.len() > GRPC_PREFIX_BYTES,
+                    "{kind:?} {url} {authority} {path}"
+                );
             }
         }
     }
 }
 
 #[tokio::test]
-async fn a_stream_takes_any_number_of_small_frames() {
+async fn stream_accepts_many_small_frames() {
     const MESSAGES: usize = 20_000;
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
+
     let request = LeaseKeepAliveRequest { id: 1 };
     let bytes = framed(&request).into_iter();
     let message: Vec<u8> = bytes.flat_map(|byte| frame(DATA, 0, 1, &[byte])).collect();
+
     let mut raw = Raw::open(server.url()).await;
     let frames = [
         call(1, "/etcdserverpb.Lease/LeaseKeepAlive"),
@@ -133,9 +141,11 @@ async fn a_stream_takes_any_number_of_small_frames() {
         frame(DATA, END_STREAM, 1, &[]),
     ];
     raw.send(&frames.concat()).await.unwrap();
-    let (body, mut responses) = (raw.next_body().await, 0);
+
+    let body = raw.next_body().await;
+    let mut responses = 0;
     let mut rest = &body[..];
-    while let Some(([.., length], after)) = rest.split_first_chunk::<PREFIX>() {
+    while let Some(([.., length], after)) = rest.split_first_chunk::<GRPC_PREFIX_BYTES>() {
         let message;
         (message, rest) = after.split_at(usize::from(*length));
         assert_eq!(LeaseKeepAliveResponse::decode(message).unwrap().id, 1);
@@ -146,11 +156,12 @@ async fn a_stream_takes_any_number_of_small_frames() {
 
 /// A call that names an encoding takes the way through the router.
 #[tokio::test]
-async fn hot_calls_get_the_same_responses_and_metrics_as_others() {
-    let mut seen = Vec::new();
+async fn hot_path_matches_router_in_responses_and_metrics() {
+    let mut runs = Vec::new();
     for headers in [&[][..], &[("grpc-encoding", "identity")]] {
         let folder = tempfile::tempdir().unwrap();
         let server = Server::start(Kind::Cairn, folder.path(), &[]);
+
         let put = |key: &'static str| PutRequest {
             key: key.into(),
             value: vec![7; 10_000].into(),
@@ -166,11 +177,14 @@ async fn hot_calls_get_the_same_responses_and_metrics_as_others() {
             (PUT, framed(&put("b"))),
             (PUT, framed(&put("c"))),
             (PUT, framed(&put(""))),
+            // Not a valid protobuf message.
             (PUT, vec![0, 0, 0, 0, 1, 0xff]),
             (RANGE, framed(&get("b"))),
             (RANGE, framed(&list)),
         ];
-        let (mut raw, mut bodies) = (Raw::open(server.url()).await, Vec::new());
+
+        let mut raw = Raw::open(server.url()).await;
+        let mut bodies = Vec::new();
         for ((path, request), stream) in requests.into_iter().zip((1..).step_by(2)) {
             let headers = [
                 headers,
@@ -181,27 +195,30 @@ async fn hot_calls_get_the_same_responses_and_metrics_as_others() {
             raw.send(&frames).await.unwrap();
             bodies.push(raw.next_body().await);
         }
-        let listed = RangeResponse::decode(&bodies[6][PREFIX..]).unwrap();
+
+        let listed = RangeResponse::decode(&bodies[6][GRPC_PREFIX_BYTES..]).unwrap();
         assert_eq!((listed.kvs.len(), listed.more, listed.count), (2, true, 3));
+
         let (_, metrics) = page(port_of(server.url()), "/metrics").unwrap();
-        let of_calls = [
+        let call_metrics = [
             "grpc_server_",
             "etcd_network_client_",
             "etcd_server_client_",
         ];
         let counted = metrics.lines().filter(|line| {
-            of_calls.iter().any(|prefix| line.starts_with(prefix)) && !line.ends_with(" 0")
+            call_metrics.iter().any(|prefix| line.starts_with(prefix)) && !line.ends_with(" 0")
         });
-        seen.push((counted.map(str::to_owned).collect::<Vec<_>>(), bodies));
+        runs.push((counted.map(str::to_owned).collect::<Vec<_>>(), bodies));
     }
-    assert!(seen[0].0.len() > 10, "{:?}", seen[0].0);
-    assert_eq!(seen[0].0, seen[1].0);
-    assert!(seen[0].1 == seen[1].1);
+
+    assert!(runs[0].0.len() > 10, "{:?}", runs[0].0);
+    assert_eq!(runs[0].0, runs[1].0);
+    assert!(runs[0].1 == runs[1].1);
 }
 
 /// A web page can make a browser post `text/plain` to any address, without asking first.
 #[tokio::test]
-async fn a_request_that_is_no_grpc_call_is_refused_as_by_etcd() {
+async fn non_grpc_request_is_refused_like_etcd() {
     let requests = [
         ("POST", Some("text/plain"), 415),
         ("POST", None, 415),
@@ -219,7 +236,7 @@ async fn a_request_that_is_no_grpc_call_is_refused_as_by_etcd() {
     let (_proxy, proxy) = start_proxy(folders[1].path(), cairn.url());
 
     for (method, content_type, code) in requests {
-        let mut of_etcd = None;
+        let mut etcd_status = None;
         for url in [etcd.url(), cairn.url(), &proxy] {
             // A call that names an encoding is never hot.
             for encoding in [None, Some("identity")] {
@@ -240,10 +257,10 @@ async fn a_request_that_is_no_grpc_call_is_refused_as_by_etcd() {
                 let response = http.request(request).await.unwrap();
 
                 assert_eq!(response.status(), code, "{key}");
-                let status = tonic::Status::from_header_map(response.headers());
-                let status = status.map(|status| (status.code(), status.message().to_owned()));
+                let status = tonic::Status::from_header_map(response.headers())
+                    .map(|status| (status.code(), status.message().to_owned()));
                 assert_eq!(
-                    of_etcd.get_or_insert_with(|| status.clone()),
+                    etcd_status.get_or_insert_with(|| status.clone()),
                     &status,
                     "{key}"
                 );

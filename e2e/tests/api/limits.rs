@@ -21,30 +21,36 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
 
 /// A stream that is silent for this long has nothing to send.
-const SILENCE: Duration = Duration::from_millis(700);
+const SILENCE_TIME: Duration = Duration::from_millis(700);
 
 /// Runs a scenario on both servers, asserts that the transcripts are equal, and returns the transcript.
-async fn both(flags: &[&str], story: impl AsyncFn(&Server) -> Vec<String>) -> Vec<String> {
+async fn compare_servers(
+    flags: &[&str],
+    scenario: impl AsyncFn(&Server) -> Vec<String>,
+) -> Vec<String> {
     let mut transcripts = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let server = Server::start(kind, folder.path(), flags);
-        transcripts.push(story(&server).await);
+        transcripts.push(scenario(&server).await);
     }
     assert_eq!(transcripts[1], transcripts[0], "not as etcd");
     transcripts.remove(0)
 }
 
-/// Summarizes a response with `of`, or describes the error.
-fn summarize<T>(answer: Result<Response<T>, Status>, of: impl FnOnce(T) -> String) -> String {
-    match answer {
-        Ok(answer) => of(answer.into_inner()),
+/// Summarizes a response with `describe`, or describes the error.
+fn summarize<T>(
+    response: Result<Response<T>, Status>,
+    describe: impl FnOnce(T) -> String,
+) -> String {
+    match response {
+        Ok(response) => describe(response.into_inner()),
         Err(status) => format!("{:?}: {}", status.code(), status.message()),
     }
 }
 
 /// A request with one more header.
-fn with<T>(message: T, key: &'static str, value: &[u8]) -> Request<T> {
+fn with_header<T>(message: T, key: &'static str, value: &[u8]) -> Request<T> {
     let mut request = Request::new(message);
     let value = MetadataValue::try_from(value).unwrap();
     request.metadata_mut().insert(key, value);
@@ -63,18 +69,18 @@ impl Watch {
         Self::open_as(server, first, Request::new).await.unwrap()
     }
 
-    /// The same with a request that `dress` builds.
+    /// The same with a request that `wrap` builds.
     async fn open_as(
         server: &Server,
         first: WatchCreateRequest,
-        dress: impl FnOnce(ReceiverStream<WatchRequest>) -> Request<ReceiverStream<WatchRequest>>,
+        wrap: impl FnOnce(ReceiverStream<WatchRequest>) -> Request<ReceiverStream<WatchRequest>>,
     ) -> Result<Self, Status> {
         let (requests, receiver) = mpsc::channel(10);
         let mut client =
             WatchClient::new(channel(server.url())).max_decoding_message_size(usize::MAX);
         let request_union = Some(RequestUnion::CreateRequest(first));
         requests.send(WatchRequest { request_union }).await.unwrap();
-        let opened = client.watch(dress(ReceiverStream::new(receiver)));
+        let opened = client.watch(wrap(ReceiverStream::new(receiver)));
         let responses = timeout(LIMIT, opened).await.unwrap()?.into_inner();
         Ok(Self {
             requests,
@@ -82,7 +88,7 @@ impl Watch {
         })
     }
 
-    async fn ask(&self, request: RequestUnion) {
+    async fn send(&self, request: RequestUnion) {
         let request_union = Some(request);
         let sent = self.requests.send(WatchRequest { request_union });
         sent.await.unwrap();
@@ -91,17 +97,17 @@ impl Watch {
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         let next = timeout(LIMIT, self.responses.message()).await;
         next.expect("nothing in time")
-            .map(|next| next.expect("it goes on"))
+            .map(|next| next.expect("the stream ended"))
     }
 
     /// A summary of the next response.
     async fn next_summary(&mut self) -> String {
-        outline(&self.next().await.unwrap())
+        describe_response(&self.next().await.unwrap())
     }
 
     /// Waits briefly for a response. None is expected.
     async fn silence(&mut self) -> String {
-        match timeout(SILENCE, self.responses.message()).await {
+        match timeout(SILENCE_TIME, self.responses.message()).await {
             Ok(next) => format!("no silence: {next:?}"),
             Err(_) => "nothing".to_owned(),
         }
@@ -109,25 +115,25 @@ impl Watch {
 }
 
 /// A response without what differs from run to run.
-fn outline(r: &WatchResponse) -> String {
-    let revision = r.header.as_ref().unwrap().revision;
-    let mut text = format!("{}@{revision}", r.watch_id);
-    for (is_so, word) in [
-        (r.created, " created"),
-        (r.canceled, " canceled"),
-        (r.fragment, " more follows"),
+fn describe_response(response: &WatchResponse) -> String {
+    let revision = response.header.as_ref().unwrap().revision;
+    let mut text = format!("{}@{revision}", response.watch_id);
+    for (is_set, word) in [
+        (response.created, " created"),
+        (response.canceled, " canceled"),
+        (response.fragment, " more follows"),
     ] {
-        text += if is_so { word } else { "" };
+        text += if is_set { word } else { "" };
     }
-    if r.compact_revision != 0 {
-        text += &format!(" compacted at {}", r.compact_revision);
+    if response.compact_revision != 0 {
+        text += &format!(" compacted at {}", response.compact_revision);
     }
-    for event in &r.events {
+    for event in &response.events {
         let kv = event.kv.as_ref().unwrap();
         text += &format!(" {}", String::from_utf8_lossy(&kv.key));
     }
-    if !r.cancel_reason.is_empty() {
-        text += &format!(": {}", r.cancel_reason);
+    if !response.cancel_reason.is_empty() {
+        text += &format!(": {}", response.cancel_reason);
     }
     text
 }

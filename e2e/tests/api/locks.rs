@@ -32,11 +32,13 @@ use tonic::{Request, Response, Status, transport::Channel};
 /// Response timeout, long enough for a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Lease IDs that the story chooses.
+/// Lease IDs of the scenarios. A lock's key ends with its lease in hex: `n/11`.
 const LEASES: [i64; 4] = [0x11, 0x12, 0x13, 0x14];
+/// A lease that is never granted.
+const MISSING_LEASE: i64 = 0x99;
 
 /// One server with its clients and its transcript.
-struct Side {
+struct Session {
     lock: LockClient<Channel>,
     election: ElectionClient<Channel>,
     kv: KvClient<Channel>,
@@ -48,11 +50,11 @@ struct Side {
     _folder: tempfile::TempDir,
 }
 
-impl Side {
-    async fn start(kind: Kind, more: &[&str]) -> Self {
+impl Session {
+    async fn start(kind: Kind, extra_flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let flags = ["--unsafe-no-fsync=true", "--bcrypt-cost=4"];
-        let server = Server::start(kind, folder.path(), &[&flags[..], more].concat());
+        let server = Server::start(kind, folder.path(), &[&flags[..], extra_flags].concat());
         let channel = connect(&server).await;
         Self {
             lock: LockClient::new(channel.clone()),
@@ -68,9 +70,9 @@ impl Side {
     }
 
     /// Records a response, without what differs from run to run.
-    fn record<T: Debug>(&mut self, what: &str, answer: &Result<T, Status>) {
-        let text = match answer {
-            Ok(answer) => format!("{answer:?}"),
+    fn record<T: Debug>(&mut self, what: &str, result: &Result<T, Status>) {
+        let text = match result {
+            Ok(result) => format!("{result:?}"),
             Err(status) => format!("{:?}: {}", status.code(), status.message()),
         };
         self.transcript.push(format!("{what}: {text}"));
@@ -122,27 +124,30 @@ impl Side {
 
     async fn lock(&mut self, name: &'static str, lease: i64) {
         let request = self.request(lock_request(name, lease));
-        let locked = answer(self.lock.lock(request)).await;
-        let locked = locked.map(|r| (seen(r.header), r.key));
+        let locked = await_response(self.lock.lock(request)).await;
+        let locked = locked.map(|response| (stable_header(response.header), response.key));
         self.record(&format!("lock {name} with {lease:x}"), &locked);
     }
 
     async fn unlock(&mut self, key: &'static str) {
         let key = Bytes::from_static(key.as_bytes());
         let request = self.request(UnlockRequest { key: key.clone() });
-        let unlocked = answer(self.lock.unlock(request)).await;
+        let unlocked = await_response(self.lock.unlock(request)).await;
         self.record(
             &format!("unlock {key:?}"),
-            &unlocked.map(|r| seen(r.header)),
+            &unlocked.map(|response| stable_header(response.header)),
         );
     }
 
     async fn campaign(&mut self, name: &'static str, lease: i64, value: Bytes) -> LeaderKey {
         let request = self.request(campaign_request(name, lease, value.clone()));
-        let elected = answer(self.election.campaign(request)).await;
-        let leader = elected.as_ref().ok().and_then(|r| r.leader.clone());
+        let elected = await_response(self.election.campaign(request)).await;
+        let leader = elected
+            .as_ref()
+            .ok()
+            .and_then(|response| response.leader.clone());
         let shown = value.slice(..value.len().min(10));
-        let elected = elected.map(|r| (seen(r.header), r.leader));
+        let elected = elected.map(|response| (stable_header(response.header), response.leader));
         self.record(
             &format!("campaign {name} with {lease:x} {shown:?}"),
             &elected,
@@ -155,32 +160,37 @@ impl Side {
             leader: leader.clone(),
             value: value.into(),
         });
-        let done = answer(self.election.proclaim(request)).await;
-        let done = done.map(|r| seen(r.header));
-        self.record(&format!("proclaim {value} as {leader:?}"), &done);
+        let result = await_response(self.election.proclaim(request))
+            .await
+            .map(|response| stable_header(response.header));
+        self.record(&format!("proclaim {value} as {leader:?}"), &result);
     }
 
     async fn resign(&mut self, leader: Option<LeaderKey>) {
         let request = self.request(ResignRequest {
             leader: leader.clone(),
         });
-        let done = answer(self.election.resign(request)).await;
-        let done = done.map(|r| seen(r.header));
-        self.record(&format!("resign as {leader:?}"), &done);
+        let result = await_response(self.election.resign(request))
+            .await
+            .map(|response| stable_header(response.header));
+        self.record(&format!("resign as {leader:?}"), &result);
     }
 
     async fn leader(&mut self, name: &'static str) {
         let request = self.request(LeaderRequest { name: name.into() });
-        let leader = answer(self.election.leader(request)).await;
-        let leader = leader.map(|r| (seen(r.header), r.kv));
+        let leader = await_response(self.election.leader(request))
+            .await
+            .map(|response| (stable_header(response.header), response.kv));
         self.record(&format!("leader of {name}"), &leader);
     }
 
     /// Records the next leader that an observer receives.
-    async fn observed(&mut self, observer: &mut Observer) {
-        let next = tokio::time::timeout(LIMIT, observer.recv()).await;
-        let next = next.expect("no leader in time").expect("it goes on");
-        let next = next.map(|next| (seen(next.header), next.kv));
+    async fn record_observed(&mut self, observer: &mut Observer) {
+        let next = tokio::time::timeout(LIMIT, observer.recv())
+            .await
+            .expect("no leader in time")
+            .expect("the stream ended")
+            .map(|next| (stable_header(next.header), next.kv));
         self.record("observed", &next);
     }
 
@@ -213,15 +223,17 @@ async fn connect(server: &Server) -> Channel {
 }
 
 /// The header fields that are equal in two runs.
-fn seen(header: Option<ResponseHeader>) -> (u64, u64, i64) {
+fn stable_header(header: Option<ResponseHeader>) -> (u64, u64, i64) {
     let header = header.expect("every answer has a header");
     assert!(header.raft_term > 0, "{header:?}");
     (header.cluster_id, header.member_id, header.revision)
 }
 
-async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
-    let answer = tokio::time::timeout(LIMIT, call).await;
-    answer.expect("no answer in time").map(Response::into_inner)
+async fn await_response<T>(
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, Status> {
+    let result = tokio::time::timeout(LIMIT, call).await;
+    result.expect("no answer in time").map(Response::into_inner)
 }
 
 fn lock_request(name: &'static str, lease: i64) -> LockRequest {
@@ -235,84 +247,98 @@ fn campaign_request(name: &'static str, lease: i64, value: Bytes) -> CampaignReq
 }
 
 /// A pending call. Dropping it simulates a client that disconnects.
-struct Waiting<T>(tokio::task::JoinHandle<Result<Response<T>, Status>>);
+struct PendingCall<T>(tokio::task::JoinHandle<Result<Response<T>, Status>>);
 
-impl<T: Send + 'static> Waiting<T> {
+impl<T: Send + 'static> PendingCall<T> {
     fn new(call: impl Future<Output = Result<Response<T>, Status>> + Send + 'static) -> Self {
         Self(tokio::spawn(call))
     }
 
-    async fn answered(mut self) -> Result<T, Status> {
-        let ended = tokio::time::timeout(LIMIT, &mut self.0).await;
-        let ended = ended.expect("no answer in time").unwrap();
+    async fn finish(mut self) -> Result<T, Status> {
+        let ended = tokio::time::timeout(LIMIT, &mut self.0)
+            .await
+            .expect("no answer in time")
+            .unwrap();
         ended.map(Response::into_inner)
     }
 }
 
-impl<T> Drop for Waiting<T> {
+impl<T> Drop for PendingCall<T> {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-impl Side {
-    /// A lock that has to wait behind `ahead` others.
-    async fn waiting_lock(
+impl Session {
+    /// A lock that has to wait behind `waiters_before` others.
+    async fn start_waiting_lock(
         &mut self,
         name: &'static str,
         lease: i64,
-        ahead: usize,
-    ) -> Waiting<proto::v3lockpb::LockResponse> {
+        waiters_before: usize,
+    ) -> PendingCall<proto::v3lockpb::LockResponse> {
         let mut client = self.lock.clone();
         let request = self.request(lock_request(name, lease));
-        let waiting = Waiting::new(async move { client.lock(request).await });
-        self.wait_keys(&format!("{name}/"), ahead + 1).await;
+        let waiting = PendingCall::new(async move { client.lock(request).await });
+        self.wait_keys(&format!("{name}/"), waiters_before + 1)
+            .await;
         waiting
     }
 
-    async fn locked_at_last(
+    async fn record_lock(
         &mut self,
         what: &str,
-        waiting: Waiting<proto::v3lockpb::LockResponse>,
+        waiting: PendingCall<proto::v3lockpb::LockResponse>,
     ) {
-        let locked = waiting.answered().await;
-        self.record(what, &locked.map(|r| (seen(r.header), r.key)));
+        let locked = waiting.finish().await;
+        self.record(
+            what,
+            &locked.map(|response| (stable_header(response.header), response.key)),
+        );
     }
 
-    async fn waiting_campaign(
+    async fn start_waiting_campaign(
         &mut self,
         name: &'static str,
         lease: i64,
-        ahead: usize,
-    ) -> Waiting<proto::v3electionpb::CampaignResponse> {
+        waiters_before: usize,
+    ) -> PendingCall<proto::v3electionpb::CampaignResponse> {
         let mut client = self.election.clone();
         let request = self.request(campaign_request(name, lease, Bytes::from_static(b"later")));
-        let waiting = Waiting::new(async move { client.campaign(request).await });
-        self.wait_keys(&format!("{name}/"), ahead + 1).await;
+        let waiting = PendingCall::new(async move { client.campaign(request).await });
+        self.wait_keys(&format!("{name}/"), waiters_before + 1)
+            .await;
         waiting
     }
 
-    async fn elected_at_last(
+    async fn record_election(
         &mut self,
         what: &str,
-        waiting: Waiting<proto::v3electionpb::CampaignResponse>,
+        waiting: PendingCall<proto::v3electionpb::CampaignResponse>,
     ) -> LeaderKey {
-        let elected = waiting.answered().await;
-        let leader = elected.as_ref().ok().and_then(|r| r.leader.clone());
-        self.record(what, &elected.map(|r| (seen(r.header), r.leader)));
+        let elected = waiting.finish().await;
+        let leader = elected
+            .as_ref()
+            .ok()
+            .and_then(|response| response.leader.clone());
+        self.record(
+            what,
+            &elected.map(|response| (stable_header(response.header), response.leader)),
+        );
         leader.unwrap_or_default()
     }
 }
 
 /// Runs a scenario on both servers, and compares the transcripts.
-async fn compare(more: &[&str], story: impl AsyncFn(&mut Side)) {
+async fn compare(extra_flags: &[&str], scenario: impl AsyncFn(&mut Session)) {
     let mut transcripts = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
-        let mut side = Side::start(kind, more).await;
-        story(&mut side).await;
-        transcripts.push(std::mem::take(&mut side.transcript));
+        let mut session = Session::start(kind, extra_flags).await;
+        scenario(&mut session).await;
+        transcripts.push(std::mem::take(&mut session.transcript));
     }
-    let (etcd, cairn) = (&transcripts[0], &transcripts[1]);
+    let etcd = &transcripts[0];
+    let cairn = &transcripts[1];
     assert!(!etcd.is_empty());
     for (etcd, cairn) in etcd.iter().zip(cairn) {
         assert_eq!(cairn, etcd, "{transcripts:#?}");
@@ -322,112 +348,132 @@ async fn compare(more: &[&str], story: impl AsyncFn(&mut Side)) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn locks_are_acquired_and_released_in_turn() {
-    compare(&[], async |side| {
+    compare(&[], async |session| {
         for lease in LEASES {
-            side.grant(lease).await;
+            session.grant(lease).await;
         }
-        side.lock("n", 0x99).await;
-        side.lock("n", -1).await;
-        side.lock("n", LEASES[0]).await;
+
+        session.lock("n", MISSING_LEASE).await;
+        session.lock("n", -1).await;
+        session.lock("n", LEASES[0]).await;
         // This lease already holds the lock.
-        side.lock("n", LEASES[0]).await;
-        side.lock("", LEASES[0]).await;
-        side.lock("n/n", LEASES[0]).await;
-        let second = side.waiting_lock("n", LEASES[1], 2).await;
-        let third = side.waiting_lock("n", LEASES[2], 3).await;
-        side.unlock("n/n/11").await;
-        side.unlock("n/11").await;
-        side.locked_at_last("second", second).await;
+        session.lock("n", LEASES[0]).await;
+        session.lock("", LEASES[0]).await;
+        session.lock("n/n", LEASES[0]).await;
+
+        let second = session.start_waiting_lock("n", LEASES[1], 2).await;
+        let third = session.start_waiting_lock("n", LEASES[2], 3).await;
+        session.unlock("n/n/11").await;
+        session.unlock("n/11").await;
+        session.record_lock("second", second).await;
+
         // The owner's lease ends.
-        side.revoke(LEASES[1]).await;
-        side.locked_at_last("third", third).await;
+        session.revoke(LEASES[1]).await;
+        session.record_lock("third", third).await;
+
         // The waiter's lease ends, and then its turn comes.
-        side.grant(LEASES[1]).await;
-        let fourth = side.waiting_lock("n", LEASES[1], 1).await;
-        side.revoke(LEASES[1]).await;
-        side.unlock("n/13").await;
-        side.locked_at_last("fourth", fourth).await;
+        session.grant(LEASES[1]).await;
+        let fourth = session.start_waiting_lock("n", LEASES[1], 1).await;
+        session.revoke(LEASES[1]).await;
+        session.unlock("n/13").await;
+        session.record_lock("fourth", fourth).await;
+
         // Unlocking a lock that is not held succeeds. Unlocking an empty key fails.
-        side.unlock("n/13").await;
-        side.unlock("nothing").await;
-        side.unlock("").await;
-        let keys = side.keys("n/").await;
-        side.record("keys", &Ok(keys));
+        session.unlock("n/13").await;
+        session.unlock("nothing").await;
+        session.unlock("").await;
+        let keys = session.keys("n/").await;
+        session.record("keys", &Ok(keys));
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_goes_away_loses_its_turn() {
-    compare(&[], async |side| {
+async fn disconnected_waiter_loses_its_turn() {
+    compare(&[], async |session| {
         for lease in LEASES {
-            side.grant(lease).await;
+            session.grant(lease).await;
         }
-        side.lock("n", LEASES[0]).await;
-        let gone = side.waiting_lock("n", LEASES[1], 1).await;
-        let stays = side.waiting_lock("n", LEASES[2], 2).await;
-        drop(gone);
-        side.wait_keys("n/", 2).await;
-        side.unlock("n/11").await;
-        side.locked_at_last("the remaining waiter", stays).await;
-        side.campaign("e", LEASES[0], "v".into()).await;
-        let gone = side.waiting_campaign("e", LEASES[1], 1).await;
-        drop(gone);
-        side.wait_keys("e/", 1).await;
-        side.leader("e").await;
+
+        session.lock("n", LEASES[0]).await;
+        let disconnected = session.start_waiting_lock("n", LEASES[1], 1).await;
+        let remaining = session.start_waiting_lock("n", LEASES[2], 2).await;
+        drop(disconnected);
+        session.wait_keys("n/", 2).await;
+        session.unlock("n/11").await;
+        session.record_lock("the remaining waiter", remaining).await;
+
+        session.campaign("e", LEASES[0], "v".into()).await;
+        let disconnected = session.start_waiting_campaign("e", LEASES[1], 1).await;
+        drop(disconnected);
+        session.wait_keys("e/", 1).await;
+        session.leader("e").await;
+
         // A held lock survives the client's disconnect, because its lease keeps it.
-        let keys = side.keys("n/").await;
-        side.record("keys", &Ok(keys));
+        let keys = session.keys("n/").await;
+        session.record("keys", &Ok(keys));
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leaders_are_elected_in_turn() {
-    compare(&[], async |side| {
+    compare(&[], async |session| {
         for lease in LEASES {
-            side.grant(lease).await;
+            session.grant(lease).await;
         }
-        side.leader("e").await;
-        side.proclaim(None, "v").await;
-        side.resign(None).await;
-        side.campaign("e", 0x99, "v".into()).await;
-        let leader = side.campaign("e", LEASES[0], "v".into()).await;
-        side.campaign("e", LEASES[0], "v".into()).await;
-        side.campaign("e", LEASES[0], "other".into()).await;
-        side.leader("e").await;
-        side.proclaim(Some(leader.clone()), "third").await;
+
+        // Without a leader.
+        session.leader("e").await;
+        session.proclaim(None, "v").await;
+        session.resign(None).await;
+        session.campaign("e", MISSING_LEASE, "v".into()).await;
+
+        let leader = session.campaign("e", LEASES[0], "v".into()).await;
+        session.campaign("e", LEASES[0], "v".into()).await;
+        session.campaign("e", LEASES[0], "other".into()).await;
+        session.leader("e").await;
+        session.proclaim(Some(leader.clone()), "third").await;
+
+        // With leader keys that are not valid.
         let wrong = LeaderKey {
             rev: leader.rev + 1,
             ..leader.clone()
         };
-        side.proclaim(Some(wrong.clone()), "fourth").await;
-        side.resign(Some(wrong)).await;
+        session.proclaim(Some(wrong.clone()), "fourth").await;
+        session.resign(Some(wrong)).await;
         let unknown = LeaderKey {
-            lease: 0x99,
+            lease: MISSING_LEASE,
             ..leader.clone()
         };
-        side.proclaim(Some(unknown), "fifth").await;
-        side.proclaim(Some(LeaderKey::default()), "sixth").await;
-        side.resign(Some(LeaderKey::default())).await;
-        side.leader("e").await;
-        let second = side.waiting_campaign("e", LEASES[1], 1).await;
-        let third = side.waiting_campaign("e", LEASES[2], 2).await;
-        side.resign(Some(leader.clone())).await;
-        let leader = side.elected_at_last("second", second).await;
-        side.leader("e").await;
-        side.revoke(LEASES[1]).await;
-        side.proclaim(Some(leader), "too late").await;
-        side.elected_at_last("third", third).await;
+        session.proclaim(Some(unknown), "fifth").await;
+        session.proclaim(Some(LeaderKey::default()), "sixth").await;
+        session.resign(Some(LeaderKey::default())).await;
+        session.leader("e").await;
+
+        // Leadership passes to the waiters in order.
+        let second = session.start_waiting_campaign("e", LEASES[1], 1).await;
+        let third = session.start_waiting_campaign("e", LEASES[2], 2).await;
+        session.resign(Some(leader.clone())).await;
+        let leader = session.record_election("second", second).await;
+        session.leader("e").await;
+        session.revoke(LEASES[1]).await;
+        session.proclaim(Some(leader), "too late").await;
+        session.record_election("third", third).await;
+
         // The server does not check whether a waiter's lease has ended.
-        let fourth = side.waiting_campaign("e", LEASES[3], 1).await;
-        side.revoke(LEASES[3]).await;
-        side.revoke(LEASES[2]).await;
-        side.elected_at_last("fourth", fourth).await;
-        side.leader("e").await;
-        side.campaign("big", LEASES[0], vec![0; 1 << 21].into())
+        let fourth = session.start_waiting_campaign("e", LEASES[3], 1).await;
+        session.revoke(LEASES[3]).await;
+        session.revoke(LEASES[2]).await;
+        session.record_election("fourth", fourth).await;
+        session.leader("e").await;
+
+        // Values above the size limits.
+        session
+            .campaign("big", LEASES[0], vec![0; 1 << 21].into())
             .await;
-        side.campaign("big", LEASES[0], vec![0; 1_800_000].into())
+        session
+            .campaign("big", LEASES[0], vec![0; 1_800_000].into())
             .await;
     })
     .await;
@@ -435,125 +481,143 @@ async fn leaders_are_elected_in_turn() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn observers_see_every_leader_and_value() {
-    compare(&[], async |side| {
+    compare(&[], async |session| {
         for lease in LEASES {
-            side.grant(lease).await;
+            session.grant(lease).await;
         }
-        let mut early = side.observe("e");
-        let leader = side.campaign("e", LEASES[0], "v".into()).await;
-        side.observed(&mut early).await;
-        let mut late = side.observe("e");
-        side.observed(&mut late).await;
-        side.proclaim(Some(leader.clone()), "second").await;
-        side.observed(&mut early).await;
-        side.observed(&mut late).await;
-        let next = side.waiting_campaign("e", LEASES[1], 1).await;
-        side.resign(Some(leader)).await;
-        let next = side.elected_at_last("next", next).await;
-        side.observed(&mut early).await;
-        side.observed(&mut late).await;
-        side.resign(Some(next)).await;
+
+        let mut early = session.observe("e");
+        let leader = session.campaign("e", LEASES[0], "v".into()).await;
+        session.record_observed(&mut early).await;
+        let mut late = session.observe("e");
+        session.record_observed(&mut late).await;
+
+        session.proclaim(Some(leader.clone()), "second").await;
+        session.record_observed(&mut early).await;
+        session.record_observed(&mut late).await;
+
+        let next = session.start_waiting_campaign("e", LEASES[1], 1).await;
+        session.resign(Some(leader)).await;
+        let next = session.record_election("next", next).await;
+        session.record_observed(&mut early).await;
+        session.record_observed(&mut late).await;
+
+        session.resign(Some(next)).await;
         // There is no leader for a while.
-        side.campaign("e", LEASES[2], "third".into()).await;
-        side.observed(&mut early).await;
-        side.observed(&mut late).await;
-        side.campaign("e", LEASES[2], "fourth".into()).await;
-        side.observed(&mut early).await;
-        let compacted = side.request(CompactionRequest {
+        session.campaign("e", LEASES[2], "third".into()).await;
+        session.record_observed(&mut early).await;
+        session.record_observed(&mut late).await;
+        session.campaign("e", LEASES[2], "fourth".into()).await;
+        session.record_observed(&mut early).await;
+
+        let compacted = session.request(CompactionRequest {
             revision: 5,
             physical: true,
         });
-        side.kv.compact(compacted).await.unwrap();
-        side.observed(&mut late).await;
-        side.leader("e").await;
+        session.kv.compact(compacted).await.unwrap();
+        session.record_observed(&mut late).await;
+        session.leader("e").await;
     })
     .await;
 }
 
 /// Each server chooses its own lease IDs, so only their properties are compared.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_caller_without_a_lease_gets_one_for_a_minute() {
+async fn call_without_lease_gets_60_second_lease() {
     for kind in [Kind::Etcd, Kind::Cairn] {
-        let mut side = Side::start(kind, &[]).await;
-        let locked = answer(side.lock.lock(lock_request("n", 0))).await.unwrap();
+        let mut session = Session::start(kind, &[]).await;
+        let locked = await_response(session.lock.lock(lock_request("n", 0)))
+            .await
+            .unwrap();
         let key = std::str::from_utf8(&locked.key).unwrap();
         let id = i64::from_str_radix(key.strip_prefix("n/").unwrap(), 16).unwrap();
+
         let campaign = campaign_request("e", 0, "v".into());
-        let elected = answer(side.election.campaign(campaign)).await.unwrap();
+        let elected = await_response(session.election.campaign(campaign))
+            .await
+            .unwrap();
         let leader = elected.leader.unwrap();
         assert_eq!(leader.key, format!("e/{:x}", leader.lease), "{kind:?}");
         assert_ne!(leader.lease, id);
+
         for id in [id, leader.lease] {
             let request = LeaseTimeToLiveRequest { id, keys: true };
-            let lease = answer(side.lease.lease_time_to_live(request))
+            let lease = await_response(session.lease.lease_time_to_live(request))
                 .await
                 .unwrap();
             assert_eq!(lease.granted_ttl, 60, "{kind:?}");
             assert_eq!(lease.keys.len(), 1, "{kind:?}");
         }
+
         // A proclamation without a lease grants one, and attaches the key to it.
         let anonymous = LeaderKey {
             lease: 0,
             ..leader.clone()
         };
-        side.proclaim(Some(anonymous), "w").await;
-        let keys = side.keys("e/").await;
+        session.proclaim(Some(anonymous), "w").await;
+        let keys = session.keys("e/").await;
         assert_eq!(keys[0].value, "w", "{kind:?}");
         assert!(![0, leader.lease].contains(&keys[0].lease), "{kind:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn limits_of_transactions_hold_for_locks_too() {
-    compare(&["--max-txn-ops=1"], async |side| {
-        side.grant(LEASES[0]).await;
-        side.lock("n", LEASES[0]).await;
-        side.campaign("e", LEASES[0], "v".into()).await;
+async fn max_txn_ops_applies_to_locks() {
+    compare(&["--max-txn-ops=1"], async |session| {
+        session.grant(LEASES[0]).await;
+        session.lock("n", LEASES[0]).await;
+        session.campaign("e", LEASES[0], "v".into()).await;
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_is_taken_with_the_callers_permissions() {
-    compare(&[], async |side| {
+async fn locks_use_permissions_of_caller() {
+    compare(&[], async |session| {
         for lease in LEASES {
-            side.grant(lease).await;
+            session.grant(lease).await;
         }
-        enable_auth(side).await;
-        side.lock("n", LEASES[0]).await;
-        side.campaign("n", LEASES[0], "v".into()).await;
-        side.leader("n").await;
-        side.token = Some("nosuch.1".to_owned());
-        side.lock("n", LEASES[0]).await;
-        side.leader("n").await;
-        side.token = Some(token(side, "ann").await);
-        side.lock("n", LEASES[0]).await;
-        side.lock("other", LEASES[1]).await;
-        side.campaign("other", LEASES[1], "v".into()).await;
-        side.leader("other").await;
-        side.unlock("other/11").await;
-        let second = side.waiting_lock("n", LEASES[1], 1).await;
-        side.unlock("n/11").await;
-        side.locked_at_last("second", second).await;
-        side.unlock("n/12").await;
-        let leader = side.campaign("n", LEASES[2], "v".into()).await;
-        let mut observer = side.observe("n");
-        side.observed(&mut observer).await;
-        side.proclaim(Some(leader.clone()), "w").await;
-        side.observed(&mut observer).await;
-        side.token = None;
-        side.resign(Some(leader)).await;
+        enable_auth(session).await;
+
+        // Without a token, then with an invalid one.
+        session.lock("n", LEASES[0]).await;
+        session.campaign("n", LEASES[0], "v".into()).await;
+        session.leader("n").await;
+        session.token = Some("nosuch.1".to_owned());
+        session.lock("n", LEASES[0]).await;
+        session.leader("n").await;
+
+        // ann has access only below `n/`.
+        session.token = Some(token(session, "ann").await);
+        session.lock("n", LEASES[0]).await;
+        session.lock("other", LEASES[1]).await;
+        session.campaign("other", LEASES[1], "v".into()).await;
+        session.leader("other").await;
+        session.unlock("other/11").await;
+        let second = session.start_waiting_lock("n", LEASES[1], 1).await;
+        session.unlock("n/11").await;
+        session.record_lock("second", second).await;
+        session.unlock("n/12").await;
+
+        let leader = session.campaign("n", LEASES[2], "v".into()).await;
+        let mut observer = session.observe("n");
+        session.record_observed(&mut observer).await;
+        session.proclaim(Some(leader.clone()), "w").await;
+        session.record_observed(&mut observer).await;
+        session.token = None;
+        session.resign(Some(leader)).await;
     })
     .await;
 }
 
 /// Creates root, and ann with full access below `n/`.
-async fn enable_auth(side: &mut Side) {
-    let auth = &mut side.auth;
+async fn enable_auth(session: &mut Session) {
+    let auth = &mut session.auth;
     for role in ["root", "r"] {
         let name = role.to_owned();
         auth.role_add(AuthRoleAddRequest { name }).await.unwrap();
     }
+
     let permission = AuthRoleGrantPermissionRequest {
         name: "r".to_owned(),
         perm: Some(Permission {
@@ -563,6 +627,7 @@ async fn enable_auth(side: &mut Side) {
         }),
     };
     auth.role_grant_permission(permission).await.unwrap();
+
     for (user, role) in [("root", "root"), ("ann", "r")] {
         let added = AuthUserAddRequest {
             name: user.to_owned(),
@@ -579,46 +644,57 @@ async fn enable_auth(side: &mut Side) {
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
 }
 
-async fn token(side: &mut Side, user: &str) -> String {
+async fn token(session: &mut Session, user: &str) -> String {
     let request = AuthenticateRequest {
         name: user.to_owned(),
         password: "p".to_owned(),
     };
-    let answer = side.auth.authenticate(request).await.unwrap();
-    answer.into_inner().token
+    let response = session.auth.authenticate(request).await.unwrap();
+    response.into_inner().token
 }
 
 /// etcd has metrics for these services only after their first use.
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_count_what_was_used() {
+async fn lock_metrics_appear_after_first_use() {
     let mut found = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
-        let mut side = Side::start(kind, &[]).await;
-        let port = side.server.url().rsplit(':').next().unwrap();
-        let port: u16 = port.parse().unwrap();
+        let mut session = Session::start(kind, &[]).await;
+        let port: u16 = session
+            .server
+            .url()
+            .rsplit(':')
+            .next()
+            .unwrap()
+            .parse()
+            .unwrap();
         let lines = || {
             let (_, text) = process::page(port, "/metrics").unwrap();
-            let ours = |line: &&str| {
-                let of_calls = ["grpc_server_started_total", "grpc_server_handled_total"];
-                let service = line.contains("v3lockpb") || line.contains("v3electionpb");
-                service && of_calls.iter().any(|name| line.starts_with(name))
+            let is_relevant = |line: &&str| {
+                let call_metrics = ["grpc_server_started_total", "grpc_server_handled_total"];
+                let is_lock_service = line.contains("v3lockpb") || line.contains("v3electionpb");
+                is_lock_service && call_metrics.iter().any(|name| line.starts_with(name))
             };
-            let mut lines: Vec<_> = text.lines().filter(ours).map(str::to_owned).collect();
+            let mut lines: Vec<_> = text
+                .lines()
+                .filter(is_relevant)
+                .map(str::to_owned)
+                .collect();
             lines.sort();
             lines
         };
+
         assert_eq!(lines(), Vec::<String>::new(), "{kind:?}");
-        side.grant(LEASES[0]).await;
-        side.lock("n", LEASES[0]).await;
-        side.lock("n", 0x99).await;
-        side.leader("e").await;
+        session.grant(LEASES[0]).await;
+        session.lock("n", LEASES[0]).await;
+        session.lock("n", MISSING_LEASE).await;
+        session.leader("e").await;
         found.push(lines());
     }
     assert_eq!(found[1], found[0]);
 }
 
 /// The status code and message, if any, that a client receives when it only sends a deadline and lets it pass.
-async fn gives_up(server: &Server) -> Option<(String, String)> {
+async fn call_until_deadline(server: &Server) -> Option<(String, String)> {
     let client = Client::builder(TokioExecutor::new())
         .http2_only(true)
         .build_http::<Full<Bytes>>();
@@ -626,33 +702,38 @@ async fn gives_up(server: &Server) -> Option<(String, String)> {
     let mut body = vec![0];
     body.extend((request.len() as u32).to_be_bytes());
     body.extend(request);
+
     let request = http::Request::post(format!("{}/v3lockpb.Lock/Lock", server.url()))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("grpc-timeout", "500m")
         .body(Full::new(body.into()))
         .unwrap();
-    let answer = tokio::time::timeout(LIMIT, client.request(request)).await;
-    let (head, body) = answer.expect("no answer in time").ok()?.into_parts();
+
+    let response = tokio::time::timeout(LIMIT, client.request(request)).await;
+    let (head, body) = response.expect("no answer in time").ok()?.into_parts();
     let trailers = body.collect().await.unwrap().trailers().cloned();
     let header = |name: &str| {
-        let of = trailers.iter().find_map(|trailers| trailers.get(name));
-        let value = of.or(head.headers.get(name)).unwrap();
+        let trailer = trailers.iter().find_map(|trailers| trailers.get(name));
+        let value = trailer.or(head.headers.get(name)).unwrap();
         value.to_str().unwrap().replace("%20", " ")
     };
     Some((header("grpc-status"), header("grpc-message")))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_ends_when_its_client_gives_up() {
+async fn waiting_lock_ends_at_deadline() {
     for kind in [Kind::Etcd, Kind::Cairn] {
-        let mut side = Side::start(kind, &[]).await;
-        side.grant(LEASES[0]).await;
-        side.lock("n", LEASES[0]).await;
-        let status = gives_up(&side.server).await;
+        let mut session = Session::start(kind, &[]).await;
+        session.grant(LEASES[0]).await;
+        session.lock("n", LEASES[0]).await;
+        let status = call_until_deadline(&session.server).await;
         // etcd may close the stream at the same moment instead, as its clients do.
-        let hangs_up = kind == Kind::Etcd && status.is_none();
+        let is_closed = kind == Kind::Etcd && status.is_none();
         let expected = ("4".to_owned(), "context deadline exceeded".to_owned());
-        assert!(hangs_up || status == Some(expected), "{kind:?}: {status:?}");
+        assert!(
+            is_closed || status == Some(expected),
+            "{kind:?}: {status:?}"
+        );
     }
 }

@@ -14,7 +14,7 @@ const NOT_OURS: &[(&str, &str)] = &[
 const NO_JOINT_CHANGES: &str =
     "a joint change kills real etcd members: none is ever written or accepted";
 
-fn etcds() -> BTreeSet<String> {
+fn etcd_lines() -> BTreeSet<String> {
     let output = Command::new("go")
         .args(["run", "-trimpath", "./prototool"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
@@ -26,7 +26,7 @@ fn etcds() -> BTreeSet<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-fn ours() -> BTreeSet<String> {
+fn our_lines() -> BTreeSet<String> {
     let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap();
     let mut lines = BTreeSet::new();
     for message in pool
@@ -45,16 +45,20 @@ fn ours() -> BTreeSet<String> {
                 Kind::Enum(values) => values.full_name().to_owned(),
                 scalar => format!("{scalar:?}").to_lowercase(),
             };
-            let (name, number) = (field.full_name(), field.number());
+            let name = field.full_name();
+            let number = field.number();
             lines.insert(format!("field {name} {number} {cardinality} {kind}"));
         }
     }
+
     for values in pool.all_enums() {
         for value in values.values() {
-            let (name, number) = (value.name(), value.number());
+            let name = value.name();
+            let number = value.number();
             lines.insert(format!("value {} {name} {number}", values.full_name()));
         }
     }
+
     for method in pool
         .services()
         .flat_map(|service| service.methods().collect::<Vec<_>>())
@@ -68,24 +72,35 @@ fn ours() -> BTreeSet<String> {
             method.is_server_streaming()
         ));
     }
+
     lines.retain(|line| !line.contains("google.protobuf."));
     lines
 }
 
 #[test]
-fn our_protos_are_etcds() {
-    let (etcds, ours) = (etcds(), ours());
-    assert!(etcds.len() > 400, "etcd's side names only {}", etcds.len());
-    let excused = |line: &&String| !NOT_OURS.iter().any(|(what, _)| line.contains(what));
-    let missing: Vec<_> = etcds.difference(&ours).filter(excused).collect();
-    let invented: Vec<_> = ours.difference(&etcds).collect();
-    assert!(missing.is_empty(), "etcd has, and we do not: {missing:#?}");
+fn proto_files_match_etcd_descriptors() {
+    let etcd_lines = etcd_lines();
+    let our_lines = our_lines();
     assert!(
-        invented.is_empty(),
-        "we have, and etcd does not: {invented:#?}"
+        etcd_lines.len() > 400,
+        "etcd's side names only {}",
+        etcd_lines.len()
     );
+
+    let is_required = |line: &&String| !NOT_OURS.iter().any(|(what, _)| line.contains(what));
+    let missing: Vec<_> = etcd_lines
+        .difference(&our_lines)
+        .filter(is_required)
+        .collect();
+    let extra: Vec<_> = our_lines.difference(&etcd_lines).collect();
+    assert!(missing.is_empty(), "etcd has, and we do not: {missing:#?}");
+    assert!(extra.is_empty(), "we have, and etcd does not: {extra:#?}");
+
     for (what, why) in NOT_OURS {
-        let used = etcds.iter().any(|line| line.contains(what));
-        assert!(used, "{what} is excused ({why}) and etcd does not have it");
+        let is_used = etcd_lines.iter().any(|line| line.contains(what));
+        assert!(
+            is_used,
+            "{what} is excused ({why}) and etcd does not have it"
+        );
     }
 }

@@ -21,7 +21,11 @@ use tonic::transport::Channel;
 
 /// Small enough to be reached soon, large enough for etcd's own pages.
 const QUOTA: &str = "--quota-backend-bytes=8388608";
-const VALUE: usize = 300 << 10;
+const VALUE_BYTES: usize = 300 << 10;
+/// The column of `endpoint status` with the alarms.
+const ERRORS_COLUMN: usize = 13;
+/// The lease that the scenarios grant first.
+const LEASE: i64 = 70;
 
 fn start_both(folder: &Path, more: &[&str]) -> [Server; 2] {
     [(Kind::Cairn, "cairn"), (Kind::Etcd, "etcd")].map(|(kind, name)| {
@@ -36,8 +40,8 @@ fn port(server: &Server) -> u16 {
 }
 
 /// One word for a success, or the code and message of an error.
-fn word<T>(answer: Result<T, tonic::Status>) -> String {
-    match answer {
+fn summarize<T>(result: Result<T, tonic::Status>) -> String {
+    match result {
         Ok(_) => "ok".to_owned(),
         Err(status) => format!("{:?}: {}", status.code(), status.message()),
     }
@@ -59,7 +63,7 @@ fn range_request(key: &str, serializable: bool) -> RangeRequest {
     }
 }
 
-fn txn_of(request: Request) -> TxnRequest {
+fn txn_with(request: Request) -> TxnRequest {
     TxnRequest {
         success: vec![RequestOp {
             request: Some(request),
@@ -68,61 +72,86 @@ fn txn_of(request: Request) -> TxnRequest {
     }
 }
 
+/// The part of [`collect_responses`] that calls the KV service.
+async fn collect_kv_responses(channel: &Channel, revision: i64) -> Vec<(&'static str, String)> {
+    let mut kv = KvClient::new(channel.clone());
+    let mut responses = Vec::new();
+
+    let delete = DeleteRangeRequest {
+        key: "nothing".into(),
+        ..DeleteRangeRequest::default()
+    };
+    let read = Request::RequestRange(range_request("k", false));
+    let serializable_read = Request::RequestRange(range_request("k", true));
+    let write = Request::RequestPut(put_request("k", "v"));
+    responses.push(("put", summarize(kv.put(put_request("k", "v")).await)));
+    responses.push((
+        "range",
+        summarize(kv.range(range_request("k", false)).await),
+    ));
+    responses.push((
+        "range here",
+        summarize(kv.range(range_request("k", true)).await),
+    ));
+    responses.push(("delete", summarize(kv.delete_range(delete.clone()).await)));
+    responses.push(("txn put", summarize(kv.txn(txn_with(write)).await)));
+    responses.push(("txn range", summarize(kv.txn(txn_with(read)).await)));
+    responses.push((
+        "txn range here",
+        summarize(kv.txn(txn_with(serializable_read)).await),
+    ));
+    let delete = Request::RequestDeleteRange(delete);
+    responses.push(("txn delete", summarize(kv.txn(txn_with(delete)).await)));
+    responses.push((
+        "txn of nothing",
+        summarize(kv.txn(TxnRequest::default()).await),
+    ));
+    let compact = CompactionRequest {
+        revision,
+        physical: false,
+    };
+    responses.push(("compact", summarize(kv.compact(compact).await)));
+
+    responses
+}
+
 /// A member's responses to each kind of request, in a fixed order. `revision` is the revision to compact.
 async fn collect_responses(
     channel: &Channel,
     revision: i64,
     lease: i64,
 ) -> Vec<(&'static str, String)> {
-    let mut kv = KvClient::new(channel.clone());
     let mut leases = LeaseClient::new(channel.clone());
     let mut maintenance = MaintenanceClient::new(channel.clone());
     let mut cluster = ClusterClient::new(channel.clone());
-    let mut responses = Vec::new();
-    let delete = DeleteRangeRequest {
-        key: "nothing".into(),
-        ..DeleteRangeRequest::default()
-    };
-    let read = Request::RequestRange(range_request("k", false));
-    let read_here = Request::RequestRange(range_request("k", true));
-    let write = Request::RequestPut(put_request("k", "v"));
-    responses.push(("put", word(kv.put(put_request("k", "v")).await)));
-    responses.push(("range", word(kv.range(range_request("k", false)).await)));
-    responses.push(("range here", word(kv.range(range_request("k", true)).await)));
-    responses.push(("delete", word(kv.delete_range(delete.clone()).await)));
-    responses.push(("txn put", word(kv.txn(txn_of(write)).await)));
-    responses.push(("txn range", word(kv.txn(txn_of(read)).await)));
-    responses.push(("txn range here", word(kv.txn(txn_of(read_here)).await)));
-    let delete = Request::RequestDeleteRange(delete);
-    responses.push(("txn delete", word(kv.txn(txn_of(delete)).await)));
-    responses.push(("txn of nothing", word(kv.txn(TxnRequest::default()).await)));
-    let compact = CompactionRequest {
-        revision,
-        physical: false,
-    };
-    responses.push(("compact", word(kv.compact(compact).await)));
+    let mut responses = collect_kv_responses(channel, revision).await;
+
     let grant = LeaseGrantRequest {
         id: lease + 1,
         ttl: 100,
     };
-    responses.push(("grant", word(leases.lease_grant(grant).await)));
-    let alive = tokio_stream::once(LeaseKeepAliveRequest { id: lease });
-    let alive = match leases.lease_keep_alive(alive).await {
+    responses.push(("grant", summarize(leases.lease_grant(grant).await)));
+    let renewal = tokio_stream::once(LeaseKeepAliveRequest { id: lease });
+    let renewal = match leases.lease_keep_alive(renewal).await {
         Ok(stream) => stream.into_inner().message().await.map(|_| ()),
         Err(status) => Err(status),
     };
-    responses.push(("keep alive", word(alive)));
-    let left = LeaseTimeToLiveRequest {
+    responses.push(("keep alive", summarize(renewal)));
+    let time_to_live = LeaseTimeToLiveRequest {
         id: lease,
         keys: true,
     };
-    responses.push(("time to live", word(leases.lease_time_to_live(left).await)));
+    responses.push((
+        "time to live",
+        summarize(leases.lease_time_to_live(time_to_live).await),
+    ));
     responses.push((
         "leases",
-        word(leases.lease_leases(LeaseLeasesRequest {}).await),
+        summarize(leases.lease_leases(LeaseLeasesRequest {}).await),
     ));
     let revoke = LeaseRevokeRequest { id: lease };
-    responses.push(("revoke", word(leases.lease_revoke(revoke).await)));
+    responses.push(("revoke", summarize(leases.lease_revoke(revoke).await)));
+
     let mut watch = WatchClient::new(channel.clone());
     let create = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
@@ -138,21 +167,26 @@ async fn collect_responses(
         Ok(stream) => stream.into_inner().message().await.map(|_| ()),
         Err(status) => Err(status),
     };
-    responses.push(("watch", word(created)));
+    responses.push(("watch", summarize(created)));
+
     for linearizable in [true, false] {
         let list = MemberListRequest { linearizable };
-        responses.push(("member list", word(cluster.member_list(list).await)));
+        responses.push(("member list", summarize(cluster.member_list(list).await)));
     }
+
     let get = AlarmRequest::default();
-    responses.push(("alarms", word(maintenance.alarm(get).await)));
-    responses.push(("status", word(maintenance.status(StatusRequest {}).await)));
+    responses.push(("alarms", summarize(maintenance.alarm(get).await)));
+    responses.push((
+        "status",
+        summarize(maintenance.status(StatusRequest {}).await),
+    ));
     let hash = HashKvRequest { revision: 0 };
-    responses.push(("hash", word(maintenance.hash_kv(hash).await)));
+    responses.push(("hash", summarize(maintenance.hash_kv(hash).await)));
     let move_leader = MoveLeaderRequest { target_id: 1 };
     let moved = maintenance.move_leader(move_leader).await;
-    responses.push(("move leader", word(moved)));
+    responses.push(("move leader", summarize(moved)));
     let defragmented = maintenance.defragment(DefragmentRequest {}).await;
-    responses.push(("defragment", word(defragmented)));
+    responses.push(("defragment", summarize(defragmented)));
     responses
 }
 
@@ -167,8 +201,8 @@ fn assert_same(cairn: &[(&str, String)], etcd: &[(&str, String)]) {
 fn assert_same_pages(servers: &[Server; 2], paths: &[&str]) {
     for path in paths {
         // etcd lists its checks in random order.
-        let [cairn, etcd] = [0, 1].map(|at| {
-            let (status, text) = page(port(&servers[at]), path).unwrap();
+        let [cairn, etcd] = [0, 1].map(|index| {
+            let (status, text) = page(port(&servers[index]), path).unwrap();
             let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
             lines.sort();
             (status, lines)
@@ -188,96 +222,121 @@ const PAGES: &[&str] = &[
     "/livez?verbose",
 ];
 
+/// Grants [`LEASE`], and puts keys until the quota refuses one. Returns the revision.
+async fn fill_until_refused(server: &Server, value: &str) -> i64 {
+    let mut kv = KvClient::new(channel(server.url()));
+    let lease = LeaseGrantRequest {
+        id: LEASE,
+        ttl: 3600,
+    };
+    let mut leases = LeaseClient::new(channel(server.url()));
+    leases.lease_grant(lease).await.unwrap();
+    let mut written = 0;
+    let refusal = loop {
+        match kv.put(put_request(&format!("k{written}"), value)).await {
+            Ok(_) => written += 1,
+            Err(refusal) => break refusal,
+        }
+        assert!(written < 100, "no quota");
+    };
+
+    assert_eq!(
+        summarize::<()>(Err(refusal)),
+        "ResourceExhausted: etcdserver: mvcc: database space exceeded"
+    );
+    assert!(written > 8, "full after {written}");
+    // The rejected write is not stored. If etcd reaches its quota between the check and the write, it both stores
+    // and rejects it.
+    let refused = kv.range(range_request(&format!("k{written}"), false)).await;
+    let stored = refused.unwrap().into_inner().count;
+    assert!(stored == 0 || server.kind() == Kind::Etcd);
+    1 + written + stored
+}
+
+/// Deletes the keys of [`fill_until_refused`], compacts and defragments. Asserts that the database shrinks.
+async fn reclaim_space(server: &Server, etcdctl: &Etcdctl, keys: i64) {
+    for n in 0..keys {
+        let delete = DeleteRangeRequest {
+            key: format!("k{n}").into(),
+            ..DeleteRangeRequest::default()
+        };
+        let mut kv = KvClient::new(channel(server.url()));
+        kv.delete_range(delete).await.unwrap();
+    }
+
+    let mut maintenance = MaintenanceClient::new(channel(server.url()));
+    let status = maintenance
+        .status(StatusRequest {})
+        .await
+        .unwrap()
+        .into_inner();
+    let revision = status.header.unwrap().revision;
+    let full = status.db_size;
+    let compacted = etcdctl.run(&["compaction", "--physical", &revision.to_string()]);
+    assert_eq!(compacted.code, 0, "{}", compacted.errors);
+    maintenance.defragment(DefragmentRequest {}).await.unwrap();
+    let status = maintenance.status(StatusRequest {}).await.unwrap();
+    let now = status.into_inner().db_size;
+    assert!(now < full / 4, "{now} of {full} bytes are left");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_store_says_what_etcds_says_and_is_made_room_in() {
+async fn full_store_refuses_and_recovers_like_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let servers = start_both(folder.path(), &[QUOTA]);
     let binary = tool("etcdctl");
-    let etcdctl = [0, 1].map(|at| Etcdctl::new(&binary, servers[at].url()));
-    let run = |at: usize, arguments: &[&str]| etcdctl[at].masked(&etcdctl[at].run(arguments));
-    let same = |arguments: &[&str]| {
-        let [cairn, etcd] = [0, 1].map(|at| run(at, arguments));
+    let etcdctl = [0, 1].map(|index| Etcdctl::new(&binary, servers[index].url()));
+    let run =
+        |index: usize, arguments: &[&str]| etcdctl[index].masked(&etcdctl[index].run(arguments));
+    let compare = |arguments: &[&str]| {
+        let [cairn, etcd] = [0, 1].map(|index| run(index, arguments));
         assert_eq!(cairn, etcd, "etcdctl {arguments:?}");
         cairn
     };
-    let value = "v".repeat(VALUE);
-    let mut revisions = [0; 2];
-    for (at, server) in servers.iter().enumerate() {
-        let mut kv = KvClient::new(channel(server.url()));
-        let lease = LeaseGrantRequest { id: 70, ttl: 3600 };
-        let mut leases = LeaseClient::new(channel(server.url()));
-        leases.lease_grant(lease).await.unwrap();
-        let mut written = 0;
-        let refusal = loop {
-            match kv.put(put_request(&format!("k{written}"), &value)).await {
-                Ok(_) => written += 1,
-                Err(refusal) => break refusal,
-            }
-            assert!(written < 100, "no quota");
-        };
-        assert_eq!(
-            word::<()>(Err(refusal)),
-            "ResourceExhausted: etcdserver: mvcc: database space exceeded"
-        );
-        assert!(written > 8, "full after {written}");
-        // The rejected write is not stored. If etcd reaches its quota between the check and the write, it both stores
-        // and rejects it.
-        let refused = kv.range(range_request(&format!("k{written}"), false)).await;
-        let there = refused.unwrap().into_inner().count;
-        assert!(there == 0 || server.kind() == Kind::Etcd);
-        revisions[at] = 1 + written + there;
-    }
+
+    let value = "v".repeat(VALUE_BYTES);
+    let revisions = [
+        fill_until_refused(&servers[0], &value).await,
+        fill_until_refused(&servers[1], &value).await,
+    ];
+
     assert_eq!(
-        same(&["alarm", "list"]).output.trim(),
+        compare(&["alarm", "list"]).output.trim(),
         "memberID:ID alarm:NOSPACE"
     );
-    same(&["put", "x", "y"]);
-    same(&["get", "k1", "--keys-only"]);
-    same(&["endpoint", "health"]);
-    same(&["lease", "grant", "100"]);
-    let errors = [0, 1].map(|at| {
-        let status = run(at, &["endpoint", "status"]).output;
-        let of = status.split(", ").nth(13).map(str::to_owned);
-        of.unwrap_or_default()
+    compare(&["put", "x", "y"]);
+    compare(&["get", "k1", "--keys-only"]);
+    compare(&["endpoint", "health"]);
+    compare(&["lease", "grant", "100"]);
+
+    let errors = [0, 1].map(|index| {
+        let status = run(index, &["endpoint", "status"]).output;
+        let errors_column = status.split(", ").nth(ERRORS_COLUMN).map(str::to_owned);
+        errors_column.unwrap_or_default()
     });
     assert_eq!(errors[0], errors[1]);
     assert!(errors[0].contains("alarm:NOSPACE"), "{errors:?}");
+
     let mut responses = Vec::new();
-    for (at, server) in servers.iter().enumerate() {
-        responses.push(collect_responses(&channel(server.url()), revisions[at] - 2, 70).await);
+    for (index, server) in servers.iter().enumerate() {
+        responses
+            .push(collect_responses(&channel(server.url()), revisions[index] - 2, LEASE).await);
     }
     assert_same(&responses[0], &responses[1]);
     assert_same_pages(&servers, PAGES);
 
     // Recover: delete, compact, defragment, disarm.
-    for (at, server) in servers.iter().enumerate() {
-        for n in 0..revisions[at] - 1 {
-            let delete = DeleteRangeRequest {
-                key: format!("k{n}").into(),
-                ..DeleteRangeRequest::default()
-            };
-            let mut kv = KvClient::new(channel(server.url()));
-            kv.delete_range(delete).await.unwrap();
-        }
-        let mut maintenance = MaintenanceClient::new(channel(server.url()));
-        let status = maintenance.status(StatusRequest {}).await.unwrap();
-        let status = status.into_inner();
-        let revision = status.header.unwrap().revision;
-        let full = status.db_size;
-        let compacted = etcdctl[at].run(&["compaction", "--physical", &revision.to_string()]);
-        assert_eq!(compacted.code, 0, "{}", compacted.errors);
-        maintenance.defragment(DefragmentRequest {}).await.unwrap();
-        let status = maintenance.status(StatusRequest {}).await.unwrap();
-        let now = status.into_inner().db_size;
-        assert!(now < full / 4, "{now} of {full} bytes are left");
+    for (index, server) in servers.iter().enumerate() {
+        reclaim_space(server, &etcdctl[index], revisions[index] - 1).await;
     }
+
     // The alarm stays until it is disarmed.
-    same(&["put", "x", "y"]);
-    same(&["alarm", "disarm"]);
-    same(&["alarm", "disarm"]);
-    same(&["alarm", "list"]);
-    same(&["put", "x", "y"]);
-    same(&["endpoint", "health"]);
+    compare(&["put", "x", "y"]);
+    compare(&["alarm", "disarm"]);
+    compare(&["alarm", "disarm"]);
+    compare(&["alarm", "list"]);
+    compare(&["put", "x", "y"]);
+    compare(&["endpoint", "health"]);
     for server in &servers {
         put(server.url(), "large", &value).await;
     }
@@ -303,19 +362,24 @@ async fn alarm(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn alarms_by_hand_do_what_etcds_do() {
+async fn manual_alarms_match_etcd() {
     use AlarmAction::{Activate, Deactivate, Get};
     use AlarmType::{Corrupt, None, Nospace};
     let folder = tempfile::tempdir().unwrap();
     let servers = start_both(folder.path(), &[]);
     for server in &servers {
-        let lease = LeaseGrantRequest { id: 70, ttl: 3600 };
+        let lease = LeaseGrantRequest {
+            id: LEASE,
+            ttl: 3600,
+        };
         let mut leases = LeaseClient::new(channel(server.url()));
         leases.lease_grant(lease).await.unwrap();
         put(server.url(), "k", "v").await;
         put(server.url(), "k", "w").await;
     }
+
     let steps = [
+        // Action, member ID, alarm.
         (Get, 0, None),
         (Activate, 7, Nospace),
         (Activate, 7, Nospace),
@@ -334,12 +398,14 @@ async fn alarms_by_hand_do_what_etcds_do() {
         (Get, 0, None),
         (Deactivate, 7, None),
     ];
+
     for (action, member, kind) in steps {
         let cairn = alarm(&servers[0], action, member, kind).await;
         let etcd = alarm(&servers[1], action, member, kind).await;
         assert_eq!(cairn, etcd, "{action:?} {member} {kind:?}");
     }
     assert_same_pages(&servers, PAGES);
+
     // A raised alarm survives a restart, and rejects the same requests as in etcd.
     let mut servers = servers;
     for kind in [Nospace, Corrupt] {
@@ -348,9 +414,10 @@ async fn alarms_by_hand_do_what_etcds_do() {
             server.kill();
             server.restart();
         }
+
         let mut responses = Vec::new();
         for server in &servers {
-            responses.push(collect_responses(&channel(server.url()), 2, 70).await);
+            responses.push(collect_responses(&channel(server.url()), 2, LEASE).await);
         }
         assert_same(&responses[0], &responses[1]);
         let put = responses[0][0].1.as_str();
@@ -362,10 +429,14 @@ async fn alarms_by_hand_do_what_etcds_do() {
             ),
         }
         assert_same_pages(&servers, PAGES);
+
         for server in &servers {
             alarm(server, Deactivate, 5, kind).await;
             // The revoke of the round before may have been carried out.
-            let lease = LeaseGrantRequest { id: 70, ttl: 3600 };
+            let lease = LeaseGrantRequest {
+                id: LEASE,
+                ttl: 3600,
+            };
             let mut leases = LeaseClient::new(channel(server.url()));
             let _ = leases.lease_grant(lease).await;
         }
@@ -376,18 +447,23 @@ async fn alarms_by_hand_do_what_etcds_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_answers_and_refuses_what_etcds_does() {
+async fn learner_responses_match_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let mut responses = Vec::new();
     let mut pages = Vec::new();
-    for (kind, one, two) in [(Kind::Cairn, "a", "b"), (Kind::Etcd, "c", "d")] {
-        let (first, second) = (Member::new(kind, one), Member::new(kind, two));
+    for (kind, voter_name, learner_name) in [(Kind::Cairn, "a", "b"), (Kind::Etcd, "c", "d")] {
+        let first = Member::new(kind, voter_name);
+        let second = Member::new(kind, learner_name);
         let mut voter = first.launch(folder.path(), &[&first], "new");
         voter.wait_ready();
         put(voter.url(), "k", "v").await;
-        let lease = LeaseGrantRequest { id: 70, ttl: 3600 };
+        let lease = LeaseGrantRequest {
+            id: LEASE,
+            ttl: 3600,
+        };
         let mut leases = LeaseClient::new(channel(voter.url()));
         leases.lease_grant(lease).await.unwrap();
+
         let mut cluster = ClusterClient::new(channel(voter.url()));
         let add = MemberAddRequest {
             peer_ur_ls: vec![second.peer_url().to_owned()],
@@ -396,15 +472,17 @@ async fn a_learner_answers_and_refuses_what_etcds_does() {
         eventually("add", async || cluster.member_add(add.clone()).await).await;
         let mut learner = second.launch(folder.path(), &[&first, &second], "existing");
         learner.wait_ready();
+
         let mut maintenance = MaintenanceClient::new(channel(learner.url()));
         let status = maintenance.status(StatusRequest {}).await.unwrap();
         assert!(status.into_inner().is_learner);
-        responses.push(collect_responses(&channel(learner.url()), 2, 70).await);
+        responses.push(collect_responses(&channel(learner.url()), 2, LEASE).await);
         pages.push(
             ["/health", "/health?serializable=true", "/readyz", "/livez"]
                 .map(|path| sorted(page(port(&learner), path).unwrap())),
         );
     }
+
     assert_same(&responses[0], &responses[1]);
     assert_eq!(pages[0], pages[1], "cairn left, etcd right");
 }
@@ -418,13 +496,15 @@ fn sorted((status, body): (u16, String)) -> (u16, Vec<String>) {
 
 /// People compact a store that is nearly full, and the hash of a large one takes minutes.
 #[tokio::test]
-async fn the_alarm_does_not_wait_for_the_hash_of_a_compaction() {
+async fn nospace_alarm_does_not_wait_for_compaction_hash() {
     let folder = tempfile::tempdir().unwrap();
     // The other member takes the puts, so the small one finds that it is full only when it applies them.
-    let small = Member::new(Kind::Cairn, "small").with_flags(vec![QUOTA.to_owned()]);
-    let small = small.with_failpoints("compactBeforeHash=sleep(\"1000s\")");
+    let small = Member::new(Kind::Cairn, "small")
+        .with_flags(vec![QUOTA.to_owned()])
+        .with_failpoints("compactBeforeHash=sleep(\"1000s\")");
     let members = [Member::new(Kind::Cairn, "large"), small];
     let servers = Server::found(folder.path(), &members);
+
     let url = servers[0].url();
     put(url, "k", "v").await;
     let mut kv = KvClient::new(channel(url));
@@ -433,45 +513,54 @@ async fn the_alarm_does_not_wait_for_the_hash_of_a_compaction() {
         physical: false,
     };
     kv.compact(compact).await.unwrap();
-    let value = "v".repeat(VALUE);
+
+    let value = "v".repeat(VALUE_BYTES);
     for _ in 0..30 {
         // Once the alarm is raised, puts are refused.
         let _ = kv.put(put_request("k", &value)).await;
     }
     eventually("the alarm", async || {
-        let answer = word(kv.put(put_request("k", "v")).await);
-        let is_full = answer.contains("database space exceeded");
-        is_full.then_some(()).ok_or(answer)
+        let result = summarize(kv.put(put_request("k", "v")).await);
+        let is_full = result.contains("database space exceeded");
+        is_full.then_some(()).ok_or(result)
     })
     .await;
 }
 
 /// As in etcd, the space is reclaimed even if the client has disconnected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_defragmentation_continues_after_its_client_disconnects() {
+async fn defragmentation_continues_after_client_disconnects() {
     let folder = tempfile::tempdir().unwrap();
     let member = Member::new(Kind::Cairn, "m").with_failpoints("defragBeforeCopy=1*sleep(1500)");
     let mut server = member.launch(folder.path(), &[&member], "new");
     server.wait_ready();
+
     let channel = channel(server.url());
     let mut kv = KvClient::new(channel.clone());
     let mut maintenance = MaintenanceClient::new(channel);
-    kv.put(put_request("k", &"v".repeat(VALUE))).await.unwrap();
+    kv.put(put_request("k", &"v".repeat(VALUE_BYTES)))
+        .await
+        .unwrap();
     let revision = kv.put(put_request("k", "")).await.unwrap().into_inner();
     let compaction = CompactionRequest {
         revision: revision.header.unwrap().revision,
         physical: true,
     };
     kv.compact(compaction).await.unwrap();
+
     let mut free = async || {
-        let status = maintenance.status(StatusRequest {}).await.unwrap();
-        let status = status.into_inner();
+        let status = maintenance
+            .status(StatusRequest {})
+            .await
+            .unwrap()
+            .into_inner();
         status.db_size - status.db_size_in_use
     };
     assert!(free().await > 100_000);
-    let mut impatient = MaintenanceClient::new(self::channel(server.url()));
-    let asked = impatient.defragment(DefragmentRequest {});
-    let ended = tokio::time::timeout(std::time::Duration::from_millis(500), asked).await;
+
+    let mut disconnecting = MaintenanceClient::new(self::channel(server.url()));
+    let defragmentation = disconnecting.defragment(DefragmentRequest {});
+    let ended = tokio::time::timeout(std::time::Duration::from_millis(500), defragmentation).await;
     assert!(ended.is_err(), "it did not take long: {ended:?}");
     eventually("the space to be reclaimed", async || match free().await {
         0 => Ok(()),

@@ -22,6 +22,7 @@ async fn fill(client: &mut KvClient<Channel>) {
     let put = |number: usize| {
         Request::RequestPut(PutRequest {
             key: key(number),
+            // The prime factor spreads the lengths.
             value: vec![b'v'; number * 7919 % LONGEST_VALUE].into(),
             ..PutRequest::default()
         })
@@ -32,12 +33,13 @@ async fn fill(client: &mut KvClient<Channel>) {
             ..DeleteRangeRequest::default()
         })
     };
+
     let numbers: Vec<usize> = (0..KEYS).collect();
     let puts = numbers.iter().map(|&number| put(number));
     let deletes = numbers.iter().step_by(10).map(|&number| delete(number));
     let all: Vec<Request> = puts.chain(deletes).collect();
-    for hundred in all.chunks(100) {
-        let ops = hundred.iter().map(|request| RequestOp {
+    for batch in all.chunks(100) {
+        let ops = batch.iter().map(|request| RequestOp {
             request: Some(request.clone()),
         });
         let txn = TxnRequest {
@@ -46,6 +48,7 @@ async fn fill(client: &mut KvClient<Channel>) {
         };
         client.txn(txn).await.unwrap();
     }
+
     let compact = CompactionRequest {
         revision: 10,
         physical: true,
@@ -64,58 +67,59 @@ fn requests() -> Vec<RangeRequest> {
         change(&mut request);
         request
     };
+
     vec![
         all.clone(),
-        with(|r| r.limit = 1),
-        with(|r| r.limit = 10),
-        with(|r| r.limit = 11),
-        with(|r| r.limit = 2699),
-        with(|r| r.limit = 2700),
-        with(|r| r.limit = 100_000),
-        with(|r| r.limit = -1),
-        with(|r| r.revision = 20),
-        with(|r| {
-            r.revision = 20;
-            r.limit = 500;
+        with(|request| request.limit = 1),
+        with(|request| request.limit = 10),
+        with(|request| request.limit = 11),
+        with(|request| request.limit = 2699),
+        with(|request| request.limit = 2700),
+        with(|request| request.limit = 100_000),
+        with(|request| request.limit = -1),
+        with(|request| request.revision = 20),
+        with(|request| {
+            request.revision = 20;
+            request.limit = 500;
         }),
-        with(|r| r.revision = -5),
-        with(|r| r.revision = 9),
-        with(|r| r.revision = 1_000_000),
-        with(|r| r.serializable = true),
-        with(|r| r.keys_only = true),
-        with(|r| r.count_only = true),
-        with(|r| {
-            r.count_only = true;
-            r.limit = 3;
+        with(|request| request.revision = -5),
+        with(|request| request.revision = 9),
+        with(|request| request.revision = 1_000_000),
+        with(|request| request.serializable = true),
+        with(|request| request.keys_only = true),
+        with(|request| request.count_only = true),
+        with(|request| {
+            request.count_only = true;
+            request.limit = 3;
         }),
-        with(|r| r.range_end = vec![0].into()),
-        with(|r| {
-            r.key = vec![0].into();
-            r.range_end = vec![0].into();
+        with(|request| request.range_end = vec![0].into()),
+        with(|request| {
+            request.key = vec![0].into();
+            request.range_end = vec![0].into();
         }),
-        with(|r| {
-            r.key = "k00001".into();
-            r.range_end = Vec::new().into();
+        with(|request| {
+            request.key = "k00001".into();
+            request.range_end = Vec::new().into();
         }),
-        with(|r| r.key = "nothing".into()),
-        with(|r| r.key = Vec::new().into()),
-        with(|r| r.sort_order = SortOrder::Ascend.into()),
-        with(|r| r.sort_order = SortOrder::Descend.into()),
-        with(|r| {
-            r.sort_order = SortOrder::Ascend.into();
-            r.sort_target = SortTarget::Mod.into();
+        with(|request| request.key = "nothing".into()),
+        with(|request| request.key = Vec::new().into()),
+        with(|request| request.sort_order = SortOrder::Ascend.into()),
+        with(|request| request.sort_order = SortOrder::Descend.into()),
+        with(|request| {
+            request.sort_order = SortOrder::Ascend.into();
+            request.sort_target = SortTarget::Mod.into();
         }),
-        with(|r| r.sort_target = SortTarget::Mod.into()),
-        with(|r| r.sort_order = 9),
-        with(|r| r.min_mod_revision = 5),
-        with(|r| r.max_mod_revision = 5),
-        with(|r| r.min_create_revision = 5),
-        with(|r| r.max_create_revision = 5),
+        with(|request| request.sort_target = SortTarget::Mod.into()),
+        with(|request| request.sort_order = 9),
+        with(|request| request.min_mod_revision = 5),
+        with(|request| request.max_mod_revision = 5),
+        with(|request| request.min_create_revision = 5),
+        with(|request| request.max_create_revision = 5),
     ]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pieces_add_up_to_what_etcd_sends() {
+async fn merged_chunks_match_etcd() {
     let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let cairn = Server::start(Kind::Cairn, folders[0].path(), &[]);
     let etcd = Server::start(Kind::Etcd, folders[1].path(), &["--unsafe-no-fsync"]);
@@ -126,7 +130,8 @@ async fn pieces_add_up_to_what_etcd_sends() {
     let mut cairn = connect(cairn.url().to_owned()).await;
     let mut etcd = connect(etcd.url().to_owned()).await;
     tokio::join!(fill(&mut cairn), fill(&mut etcd));
-    let mut answered = 0;
+
+    let mut successes = 0;
     for request in requests() {
         let ours = range_stream(&mut cairn, request.clone())
             .await
@@ -134,29 +139,29 @@ async fn pieces_add_up_to_what_etcd_sends() {
         let theirs = range_stream(&mut etcd, request.clone())
             .await
             .map_err(code_and_message);
-        answered += i32::from(ours.is_ok());
+        successes += i32::from(ours.is_ok());
         assert!(
             ours == theirs,
             "{request:?}\n{}\n{}",
-            brief(&ours),
-            brief(&theirs)
+            summarize(&ours),
+            summarize(&theirs)
         );
     }
-    assert!(answered > 15, "most requests are good ones: {answered}");
+    assert!(successes > 15, "most requests are good ones: {successes}");
 }
 
 fn code_and_message(status: Status) -> (Code, String) {
     (status.code(), status.message().to_owned())
 }
 
-fn brief(answer: &Result<RangeResponse, (Code, String)>) -> String {
-    match answer {
-        Ok(whole) => format!(
+fn summarize(result: &Result<RangeResponse, (Code, String)>) -> String {
+    match result {
+        Ok(response) => format!(
             "{} keys, {:?}, count {}, more {}",
-            whole.kvs.len(),
-            whole.header,
-            whole.count,
-            whole.more
+            response.kvs.len(),
+            response.header,
+            response.count,
+            response.more
         ),
         Err(error) => format!("{error:?}"),
     }
@@ -165,13 +170,14 @@ fn brief(answer: &Result<RangeResponse, (Code, String)>) -> String {
 /// A stream shows one revision, regardless of concurrent writes. It fails if that revision is compacted before it is
 /// sent completely.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_do_not_show_in_a_stream_and_compaction_ends_it() {
+async fn stream_ignores_writes_and_ends_on_compaction() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
     let mut client = KvClient::connect(server.url().to_owned()).await.unwrap();
+
     // More than what connection, stream and server buffer.
-    const LARGE: usize = 200;
-    for number in 0..LARGE {
+    const LARGE_KEYS: usize = 200;
+    for number in 0..LARGE_KEYS {
         let put = PutRequest {
             key: format!("k{number:03}").into(),
             value: vec![0; 200_000].into(),
@@ -179,15 +185,17 @@ async fn writes_do_not_show_in_a_stream_and_compaction_ends_it() {
         };
         client.put(put).await.unwrap();
     }
+
     let all = RangeRequest {
         key: "k".into(),
         range_end: "l".into(),
         ..RangeRequest::default()
     };
     let mut writer = KvClient::connect(server.url().to_owned()).await.unwrap();
-    let mut pieces = client.range_stream(all.clone()).await.unwrap().into_inner();
-    let first = pieces.message().await.unwrap().unwrap();
+    let mut chunks = client.range_stream(all.clone()).await.unwrap().into_inner();
+    let first = chunks.message().await.unwrap().unwrap();
     let mut found = first.range_response.unwrap().kvs.len();
+
     let delete = DeleteRangeRequest {
         key: "k".into(),
         range_end: "l".into(),
@@ -195,27 +203,27 @@ async fn writes_do_not_show_in_a_stream_and_compaction_ends_it() {
     };
     let deleted = writer.delete_range(delete).await.unwrap().into_inner();
     let mut last = None;
-    while let Some(piece) = pieces.message().await.unwrap() {
-        let piece = piece.range_response.unwrap();
-        found += piece.kvs.len();
-        last = piece.header;
+    while let Some(chunk) = chunks.message().await.unwrap() {
+        let chunk = chunk.range_response.unwrap();
+        found += chunk.kvs.len();
+        last = chunk.header;
     }
     let deletion = deleted.header.unwrap().revision;
-    assert_eq!((found, last.unwrap().revision), (LARGE, deletion - 1));
+    assert_eq!((found, last.unwrap().revision), (LARGE_KEYS, deletion - 1));
 
     let before = RangeRequest {
         revision: deletion - 1,
         ..all
     };
-    let mut pieces = client.range_stream(before).await.unwrap().into_inner();
-    pieces.message().await.unwrap().unwrap();
+    let mut chunks = client.range_stream(before).await.unwrap().into_inner();
+    chunks.message().await.unwrap().unwrap();
     let compact = CompactionRequest {
         revision: deletion,
         physical: true,
     };
     writer.compact(compact).await.unwrap();
     let ended = loop {
-        match pieces.message().await {
+        match chunks.message().await {
             Ok(Some(_)) => {}
             Ok(None) => panic!("all of a compacted revision was sent"),
             Err(status) => break status,

@@ -1,16 +1,9 @@
 //! `cairn grpc-proxy start` compared with etcd's proxy. Both proxy to servers of the same kind, get the same requests,
 //! and must return the same responses.
 
-use std::{
-    path::Path,
-    process::Command,
-    slice,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+mod leasing;
+
+use std::{path::Path, process::Command, sync::Arc, time::Duration};
 
 use e2e::{
     Authority, Etcdctl, Issue, Kind, Member, Process, Server,
@@ -18,25 +11,24 @@ use e2e::{
     etcdctl::{Outcome, ok},
     free_port,
     load::{Load, Options, Targets},
-    process::{page, said, wait_for_page},
+    process::{page, run_subcommand, wait_for_page},
     program, tool,
 };
 use proto::{
     etcdserverpb::{
-        DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
-        PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCancelRequest, WatchCreateRequest,
-        WatchProgressRequest, WatchRequest, WatchResponse, kv_client::KvClient,
-        lease_client::LeaseClient, request_op::Request, watch_client::WatchClient,
-        watch_create_request::FilterType, watch_request::RequestUnion,
+        DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest,
+        PutRequest, RangeRequest, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest,
+        WatchRequest, WatchResponse, kv_client::KvClient, lease_client::LeaseClient,
+        watch_client::WatchClient, watch_create_request::FilterType, watch_request::RequestUnion,
     },
     mvccpb::Event,
 };
 use tokio::{sync::mpsc, time::timeout};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tonic::{Streaming, transport::Channel};
 
 #[test]
-fn what_cannot_start_is_said_in_etcds_words() {
+fn invalid_arguments_are_reported_like_etcd() {
     for arguments in [
         &["nonsense"][..],
         &[],
@@ -81,14 +73,14 @@ fn what_cannot_start_is_said_in_etcds_words() {
     ] {
         let arguments = [&["grpc-proxy"][..], arguments].concat();
         let [expected, found] =
-            [Kind::Etcd, Kind::Cairn].map(|kind| said(&program(kind), &arguments));
+            [Kind::Etcd, Kind::Cairn].map(|kind| run_subcommand(&program(kind), &arguments));
         assert_eq!(found, expected, "{arguments:?}");
     }
 }
 
 /// etcd's proxy calls itself until it runs out of memory.
 #[test]
-fn a_proxy_does_not_lead_to_itself() {
+fn own_address_as_endpoint_is_refused() {
     for (listen, endpoint) in [("0.0.0.0", "127.0.0.1"), ("127.0.0.1", "http://localhost")] {
         let port = free_port();
         let listen = format!("--listen-addr={listen}:{port}");
@@ -97,8 +89,8 @@ fn a_proxy_does_not_lead_to_itself() {
         let output = Command::new(program(Kind::Cairn))
             .args(arguments)
             .env_clear()
-            .output();
-        let output = output.unwrap();
+            .output()
+            .unwrap();
         let printed = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(1), "{printed}");
         assert!(printed.contains("is this proxy itself"), "{printed}");
@@ -107,21 +99,22 @@ fn a_proxy_does_not_lead_to_itself() {
 
 /// A call through two proxies that point to each other fails with an error that explains the loop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_do_not_go_round() {
+async fn loop_of_two_proxies_fails_calls() {
     let folder = tempfile::tempdir().unwrap();
     let ports = [free_port(), free_port()];
-    let _proxies = [0, 1].map(|at| {
+    let _proxies = [0, 1].map(|index| {
         let arguments = [
             "grpc-proxy".to_owned(),
             "start".to_owned(),
-            format!("--listen-addr=127.0.0.1:{}", ports[at]),
-            format!("--endpoints=127.0.0.1:{}", ports[1 - at]),
+            format!("--listen-addr=127.0.0.1:{}", ports[index]),
+            format!("--endpoints=127.0.0.1:{}", ports[1 - index]),
         ];
-        let log = folder.path().join(format!("{at}.log"));
-        let mut process = Process::of(Command::new(program(Kind::Cairn)), &log, &arguments, &[]);
+        let log = folder.path().join(format!("{index}.log"));
+        let mut process = Process::spawn(Command::new(program(Kind::Cairn)), &log, &arguments, &[]);
         process.wait_for("started gRPC proxy");
         process
     });
+
     let url = format!("http://127.0.0.1:{}", ports[0]);
     let range = RangeRequest {
         key: "k".into(),
@@ -141,7 +134,7 @@ struct Proxy {
 }
 
 impl Proxy {
-    fn start(kind: Kind, folder: &Path, endpoints: &str, more: &[&str]) -> Self {
+    fn start(kind: Kind, folder: &Path, endpoints: &str, extra_flags: &[&str]) -> Self {
         let port = free_port();
         let address = format!("127.0.0.1:{port}");
         let mut arguments = vec![
@@ -152,9 +145,10 @@ impl Proxy {
             format!("--endpoints={endpoints}"),
             format!("--data-dir={}", folder.join("proxy").display()),
         ];
-        arguments.extend(more.iter().map(|&argument| argument.to_owned()));
+        arguments.extend(extra_flags.iter().map(|&argument| argument.to_owned()));
+
         let log = folder.join(format!("{kind:?}-proxy-{port}.log"));
-        let mut process = Process::of(Command::new(program(kind)), &log, &arguments, &[]);
+        let mut process = Process::spawn(Command::new(program(kind)), &log, &arguments, &[]);
         process.wait_for("started gRPC proxy");
         Self {
             process,
@@ -165,18 +159,18 @@ impl Proxy {
 }
 
 /// A server with a proxy in front of it.
-struct Side {
+struct ProxiedServer {
     folder: tempfile::TempDir,
     server: Server,
     proxy: Proxy,
     etcdctl: Etcdctl,
 }
 
-impl Side {
-    fn start(proxy: Kind, more: &[&str]) -> Self {
+impl ProxiedServer {
+    fn start(proxy: Kind, extra_flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let server = Server::start(Kind::Cairn, folder.path(), &["--bcrypt-cost=4"]);
-        let proxy = Proxy::start(proxy, folder.path(), server.url(), more);
+        let proxy = Proxy::start(proxy, folder.path(), server.url(), extra_flags);
         Self {
             etcdctl: Etcdctl::new(&tool("etcdctl"), &proxy.url),
             folder,
@@ -185,8 +179,8 @@ impl Side {
         }
     }
 
-    fn both(more: &[&str]) -> [Self; 2] {
-        [Kind::Cairn, Kind::Etcd].map(|kind| Self::start(kind, more))
+    fn start_pair(extra_flags: &[&str]) -> [Self; 2] {
+        [Kind::Cairn, Kind::Etcd].map(|kind| Self::start(kind, extra_flags))
     }
 
     fn run_masked(&self, arguments: &[&str]) -> Outcome {
@@ -205,24 +199,24 @@ impl Side {
     }
 }
 
-fn same(sides: &[Side; 2], arguments: &[&str]) -> Outcome {
-    let [cairn, etcd] = sides.each_ref().map(|side| side.run_masked(arguments));
+fn compare(pair: &[ProxiedServer; 2], arguments: &[&str]) -> Outcome {
+    let [cairn, etcd] = pair.each_ref().map(|proxied| proxied.run_masked(arguments));
     assert_eq!(cairn, etcd, "{arguments:?}: cairn left, etcd right");
     cairn
 }
 
 /// The same for a transaction, which etcdctl reads from its input.
-fn same_txn(sides: &[Side; 2]) {
+fn compare_txn(pair: &[ProxiedServer; 2]) {
     let txn = "value(\"b\") = \"1\"\n\nput b 2\n\nput b 3\nget b\n\n";
-    let [cairn, etcd] = sides
+    let [cairn, etcd] = pair
         .each_ref()
-        .map(|side| side.masked(&side.etcdctl.run_with(&["txn"], txn)));
+        .map(|proxied| proxied.masked(&proxied.etcdctl.run_with(&["txn"], txn)));
     assert_eq!(cairn, etcd);
 }
 
 #[test]
-fn commands_say_the_same_through_either() {
-    let sides = Side::both(&[]);
+fn etcdctl_output_matches_etcd_proxy() {
+    let pair = ProxiedServer::start_pair(&[]);
     for arguments in [
         &["put", "a", "1"][..],
         &["put", "a", "2", "--prev-kv"],
@@ -272,12 +266,13 @@ fn commands_say_the_same_through_either() {
         &["--user=root:pw", "auth", "disable"],
         &["lock", "l", "echo", "held"],
     ] {
-        same(&sides, arguments);
+        compare(&pair, arguments);
     }
-    same_txn(&sides);
+    compare_txn(&pair);
+
     // A denied watch gets the same error as from a member.
     let etcdctl =
-        [sides[0].server.url(), &sides[0].proxy.url].map(|url| Etcdctl::new(&tool("etcdctl"), url));
+        [pair[0].server.url(), &pair[0].proxy.url].map(|url| Etcdctl::new(&tool("etcdctl"), url));
     let denied = etcdctl.map(|etcdctl| {
         ok(etcdctl.run(&["--user=root:pw", "auth", "enable"]));
         let received = etcdctl.run(&["--user=u:pw", "watch", "l"]);
@@ -286,19 +281,23 @@ fn commands_say_the_same_through_either() {
     });
     assert_eq!(denied[0], denied[1]);
     assert!(denied[0].errors.contains("permission denied"), "{denied:?}");
-    for side in &sides {
-        let snapshot = side.folder.path().join("snapshot");
-        ok(side
+
+    for proxied in &pair {
+        let snapshot = proxied.folder.path().join("snapshot");
+        ok(proxied
             .etcdctl
             .run(&["snapshot", "save", snapshot.to_str().unwrap()]));
     }
 }
 
 #[tokio::test]
-async fn compressed_requests_are_taken() {
-    let [cairn, etcd] = Side::both(&[]);
-    let received = e2e::client::compressed(&cairn.proxy.url).await;
-    assert_eq!(received, e2e::client::compressed(&etcd.proxy.url).await);
+async fn compressed_requests_match_etcd_proxy() {
+    let [cairn, etcd] = ProxiedServer::start_pair(&[]);
+    let received = e2e::client::send_compressed_puts(&cairn.proxy.url).await;
+    assert_eq!(
+        received,
+        e2e::client::send_compressed_puts(&etcd.proxy.url).await
+    );
 }
 
 /// A watch stream.
@@ -324,7 +323,7 @@ impl Watch {
         (watch, created)
     }
 
-    async fn ask(&self, request: RequestUnion) {
+    async fn send(&self, request: RequestUnion) {
         let request_union = Some(request);
         let sent = self.requests.send(WatchRequest { request_union });
         sent.await.unwrap();
@@ -378,24 +377,26 @@ async fn delete(kv: &mut KvClient<Channel>, key: &str) {
 }
 
 /// The events that each kind of watcher receives through a proxy with this namespace.
-async fn watched(side: &Side, namespace: &str) -> Vec<(i64, Vec<Event>)> {
-    let mut kv = KvClient::new(channel(side.server.url()));
+async fn collect_events(proxied: &ProxiedServer, namespace: &str) -> Vec<(i64, Vec<Event>)> {
+    let mut kv = KvClient::new(channel(proxied.server.url()));
     let put = async |kv: &mut KvClient<Channel>, key: &str, value: &str| {
         put(kv, &format!("{namespace}{key}"), value).await
     };
     let first = put(&mut kv, "w/a", "1").await;
     put(&mut kv, "w/b", "1").await;
     put(&mut kv, "x", "1").await;
-    let (mut stream, created) = Watch::open(&side.proxy.url, watch("w/")).await;
+
+    let (mut stream, created) = Watch::open(&proxied.proxy.url, watch("w/")).await;
     assert!(
         created.created && !created.canceled && created.watch_id == 0,
         "{created:?}"
     );
+
     let from_first = WatchCreateRequest {
         start_revision: first,
         ..watch("w/")
     };
-    let more = [
+    let other_watchers = [
         from_first.clone(),
         WatchCreateRequest {
             prev_kv: true,
@@ -415,38 +416,44 @@ async fn watched(side: &Side, namespace: &str) -> Vec<(i64, Vec<Event>)> {
             ..WatchCreateRequest::default()
         },
     ];
+
     // Events of one watcher may arrive before the creation response of the next.
-    let mut sent = Vec::new();
-    for (at, create) in more.into_iter().enumerate() {
-        stream.ask(RequestUnion::CreateRequest(create)).await;
+    let mut received = Vec::new();
+    for (index, create) in other_watchers.into_iter().enumerate() {
+        stream.send(RequestUnion::CreateRequest(create)).await;
         loop {
             let response = stream.next().await;
             if response.created {
-                assert_eq!(response.watch_id, at as i64 + 1);
+                assert_eq!(response.watch_id, index as i64 + 1);
                 break;
             }
-            sent.push(response);
+            received.push(response);
         }
     }
+
     put(&mut kv, "w/a", "2").await;
     delete(&mut kv, &format!("{namespace}w/b")).await;
     put(&mut kv, "w/b", "3").await;
+
+    // The number of events for each watcher, by its ID.
     let counts = [3, 5, 5, 1, 4, 2];
-    let count = |sent: &[WatchResponse]| -> usize {
-        sent.iter().map(|response| response.events.len()).sum()
+    let count = |received: &[WatchResponse]| -> usize {
+        received.iter().map(|response| response.events.len()).sum()
     };
-    while count(&sent) < counts.iter().sum() {
-        sent.push(stream.next().await);
+    while count(&received) < counts.iter().sum() {
+        received.push(stream.next().await);
     }
+
     let mut by_watcher: Vec<(i64, Vec<Event>)> = (0..6).map(|id| (id, Vec::new())).collect();
-    for response in sent {
+    for response in received {
         let id = usize::try_from(response.watch_id).unwrap();
         by_watcher[id].1.extend(response.events);
     }
     let found: Vec<usize> = by_watcher.iter().map(|(_, events)| events.len()).collect();
     assert_eq!(found, counts);
+
     stream
-        .ask(RequestUnion::CancelRequest(WatchCancelRequest {
+        .send(RequestUnion::CancelRequest(WatchCancelRequest {
             watch_id: 3,
         }))
         .await;
@@ -456,13 +463,14 @@ async fn watched(side: &Side, namespace: &str) -> Vec<(i64, Vec<Event>)> {
 }
 
 #[tokio::test]
-async fn watchers_are_sent_the_same_through_either() {
+async fn watch_events_match_etcd_proxy() {
     for namespace in ["", "n/"] {
         let flag = format!("--namespace={namespace}");
-        let sides = Side::both(&[&flag]);
-        let cairn = watched(&sides[0], namespace).await;
-        let etcd = watched(&sides[1], namespace).await;
+        let pair = ProxiedServer::start_pair(&[&flag]);
+        let cairn = collect_events(&pair[0], namespace).await;
+        let etcd = collect_events(&pair[1], namespace).await;
         assert_eq!(cairn, etcd, "{namespace:?}");
+
         if !namespace.is_empty() {
             for arguments in [
                 &["put", "k", "1"][..],
@@ -472,22 +480,27 @@ async fn watchers_are_sent_the_same_through_either() {
                 &["put", "leased", "1", "--lease=1"],
                 &["del", "k", "--prev-kv"],
             ] {
-                same(&sides, arguments);
+                compare(&pair, arguments);
             }
         }
+
         // A watch of a compacted revision is canceled.
         let [cairn, etcd] = {
             let mut received = Vec::new();
-            for side in &sides {
-                ok(side.etcdctl.run(&["compaction", "4"]));
+            for proxied in &pair {
+                ok(proxied.etcdctl.run(&["compaction", "4"]));
                 let old = WatchCreateRequest {
                     start_revision: 2,
                     ..watch("w/")
                 };
-                let (mut stream, created) = Watch::open(&side.proxy.url, old).await;
+                let (mut stream, created) = Watch::open(&proxied.proxy.url, old).await;
                 assert!(created.created && !created.canceled, "{created:?}");
-                let gone = stream.next().await;
-                received.push((gone.canceled, gone.compact_revision, gone.watch_id));
+                let canceled = stream.next().await;
+                received.push((
+                    canceled.canceled,
+                    canceled.compact_revision,
+                    canceled.watch_id,
+                ));
             }
             [received[0], received[1]]
         };
@@ -509,12 +522,12 @@ fn metric(port: u16, path: &str, name: &str) -> f64 {
 /// Many clients watch the same keys, and one does not read. The others receive all events, and the proxy opens only one
 /// or two watches on the server. After the member restarts, all watchers resume.
 #[tokio::test]
-async fn many_watchers_are_one_and_a_dead_member_is_waited_for() {
+async fn coalesced_watchers_survive_member_restart() {
     const WATCHERS: usize = 300;
-    const VALUE: usize = 100_000;
+    const VALUE_BYTES: usize = 100_000;
     const PUTS: usize = 300;
-    let mut side = Side::start(Kind::Cairn, &[]);
-    let server_port: u16 = side
+    let mut proxied = ProxiedServer::start(Kind::Cairn, &[]);
+    let server_port: u16 = proxied
         .server
         .url()
         .rsplit(':')
@@ -522,23 +535,25 @@ async fn many_watchers_are_one_and_a_dead_member_is_waited_for() {
         .unwrap()
         .parse()
         .unwrap();
+
     let mut streams = Vec::new();
     for _ in 0..WATCHERS {
-        streams.push(Watch::open(&side.proxy.url, watch("w/")).await.0);
+        streams.push(Watch::open(&proxied.proxy.url, watch("w/")).await.0);
     }
-    let (mut slow, _) = Watch::open(&side.proxy.url, watch("w/")).await;
+    let (mut slow, _) = Watch::open(&proxied.proxy.url, watch("w/")).await;
     let coalesced = "etcd_grpc_proxy_watchers_coalescing_total";
     assert_eq!(
-        metric(side.proxy.port, "/proxy/metrics", coalesced),
+        metric(proxied.proxy.port, "/proxy/metrics", coalesced),
         WATCHERS as f64
     );
     assert_eq!(
         metric(server_port, "/metrics", "etcd_debugging_mvcc_watcher_total"),
         1.0
     );
+
     streams.truncate(3);
-    let mut kv = KvClient::new(channel(side.server.url()));
-    let value = "v".repeat(VALUE);
+    let mut kv = KvClient::new(channel(proxied.server.url()));
+    let value = "v".repeat(VALUE_BYTES);
     for n in 0..PUTS {
         put(&mut kv, &format!("w/{n}"), &value).await;
         for stream in &mut streams {
@@ -548,14 +563,16 @@ async fn many_watchers_are_one_and_a_dead_member_is_waited_for() {
             );
         }
     }
+
     // Events that did not fit in the buffers are fetched again when the client resumes reading.
     let all = slow.events(PUTS).await;
     let keys = all
         .iter()
         .map(|(_, event)| event.kv.as_ref().unwrap().key.clone());
     assert!(keys.eq((0..PUTS).map(|n| format!("w/{n}"))));
-    side.server.kill();
-    side.server.restart();
+
+    proxied.server.kill();
+    proxied.server.restart();
     put(&mut kv, "w/back", "1").await;
     for stream in streams.iter_mut().chain([&mut slow]) {
         assert_eq!(
@@ -563,13 +580,15 @@ async fn many_watchers_are_one_and_a_dead_member_is_waited_for() {
             "w/back"
         );
     }
+
     // A progress request, as Kubernetes sends it. A watcher that is behind gets no response, and retries.
     let revision = put(&mut kv, "elsewhere", "1").await;
     eventually("progress", async || {
         let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
-        slow.ask(progress).await;
-        let received = timeout(Duration::from_secs(1), slow.next()).await;
-        let received = received.map_err(|_| "no answer".to_owned())?;
+        slow.send(progress).await;
+        let received = timeout(Duration::from_secs(1), slow.next())
+            .await
+            .map_err(|_| "no answer".to_owned())?;
         let seen = received.header.unwrap().revision;
         if received.watch_id == -1 && received.events.is_empty() && seen >= revision {
             Ok(())
@@ -586,36 +605,94 @@ async fn many_watchers_are_one_and_a_dead_member_is_waited_for() {
 async fn histories_through_a_proxy_are_valid() {
     /// Operations between two kills, and after the last.
     const OPERATIONS: usize = 800;
-    let mut side = Side::start(Kind::Cairn, &["--experimental-serializable-ordering"]);
+    let mut proxied = ProxiedServer::start(Kind::Cairn, &["--experimental-serializable-ordering"]);
     let targets = Arc::new(Targets::default());
-    targets.set_proxy("proxy", &side.proxy.url);
+    targets.set_proxy("proxy", &proxied.proxy.url);
     let options = Options {
         watchers: 12,
         ..Options::default()
     };
     let load = Load::start(targets, options).await;
+
     for round in 1..=3 {
         while load.operations() < round * OPERATIONS {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         if round < 3 {
-            side.server.kill();
-            side.server.restart();
+            proxied.server.kill();
+            proxied.server.restart();
         }
     }
     println!("{:?}", load.finish().await);
 }
 
+/// Sends one renewal on a stream that stays open until its response, as clients do. Returns the TTL in the response.
+async fn renew(url: &str, id: i64) -> i64 {
+    let requests = tokio_stream::once(LeaseKeepAliveRequest { id }).chain(tokio_stream::pending());
+    let mut responses = LeaseClient::new(channel(url))
+        .lease_keep_alive(requests)
+        .await
+        .unwrap()
+        .into_inner();
+    let response = timeout(LIMIT, responses.message()).await.unwrap();
+    response.unwrap().unwrap().ttl
+}
+
+/// Only a renewal that reaches the member raises the remaining TTL there.
 #[tokio::test]
 async fn leases_live_as_long_as_clients_renew_them() {
-    let side = Side::start(Kind::Cairn, &[]);
-    let mut lease = LeaseClient::new(channel(&side.proxy.url));
+    const LEASE: i64 = 1;
+    const TTL: i64 = 600;
+    /// The member reports whole seconds, so the TTL must fall by more than one for a renewal to show.
+    const FALLEN_TTL: i64 = TTL - 3;
+
+    for kind in [Kind::Cairn, Kind::Etcd] {
+        let proxied = ProxiedServer::start(kind, &[]);
+        let member = LeaseClient::new(channel(proxied.server.url()));
+        let grant = LeaseGrantRequest {
+            id: LEASE,
+            ttl: TTL,
+        };
+        member.clone().lease_grant(grant).await.unwrap();
+        let ttl_at_member = async || {
+            let request = LeaseTimeToLiveRequest {
+                id: LEASE,
+                keys: false,
+            };
+            let response = member.clone().lease_time_to_live(request).await;
+            response.unwrap().into_inner().ttl
+        };
+
+        // A proxy that forwards only a lease's first renewal fails in the second round.
+        for round in 1..=2 {
+            // On a busy machine the TTL may fall again before it is read, so the attempt is repeated.
+            eventually(&format!("{kind:?}, round {round}"), async || {
+                let before = ttl_at_member().await;
+                if before > FALLEN_TTL {
+                    return Err(format!("the TTL has not fallen: {before}"));
+                }
+                assert_eq!(renew(&proxied.proxy.url, LEASE).await, TTL, "{kind:?}");
+                let after = ttl_at_member().await;
+                (after > before)
+                    .then_some(())
+                    .ok_or_else(|| format!("the TTL did not rise: {before}, then {after}"))
+            })
+            .await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn renewals_are_answered_in_request_order() {
+    let proxied = ProxiedServer::start(Kind::Cairn, &[]);
+    let mut lease = LeaseClient::new(channel(&proxied.proxy.url));
     for id in 1..=3 {
         lease
             .lease_grant(LeaseGrantRequest { id, ttl: 600 })
             .await
             .unwrap();
     }
+
     let renewals = |client: i64| {
         let ids = (0..50).map(move |n| (client + n) % 4 + 1);
         tokio_stream::iter(ids.map(|id| LeaseKeepAliveRequest { id }))
@@ -624,212 +701,43 @@ async fn leases_live_as_long_as_clients_renew_them() {
     for client in 0..10 {
         let mut lease = lease.clone();
         clients.push(tokio::spawn(async move {
-            let mut answers = lease
+            let mut responses = lease
                 .lease_keep_alive(renewals(client))
                 .await
                 .unwrap()
                 .into_inner();
             let mut received = Vec::new();
-            while let Some(answer) = answers.message().await.unwrap() {
-                received.push((answer.id, answer.ttl));
+            while let Some(response) = responses.message().await.unwrap() {
+                received.push((response.id, response.ttl));
             }
             received
         }));
     }
+
     for (client, received) in clients.into_iter().enumerate() {
         let received = timeout(LIMIT, received).await.unwrap().unwrap();
         // The fourth lease does not exist.
         let ttl = |id| if id == 4 { 0 } else { 600 };
-        let asked = (0..50).map(|n| (client as i64 + n) % 4 + 1);
-        assert_eq!(received, asked.map(|id| (id, ttl(id))).collect::<Vec<_>>());
-    }
-}
-
-/// The prefix under which the owners of keys are recorded.
-const LEASING: &str = "--experimental-leasing-prefix=owners/";
-
-/// Except for writes to unowned keys, which etcd's proxy executes twice.
-#[test]
-fn commands_say_the_same_of_owned_keys() {
-    let sides = Side::both(&[LEASING]);
-    for arguments in [
-        &["put", "a", "1"][..],
-        &["get", "a"],
-        &["get", "a"],
-        &["get", "a", "--keys-only"],
-        &["get", "a", "--consistency=s"],
-        &["put", "a", "2", "--prev-kv"],
-        &["get", "a"],
-        &["put", "", "1"],
-        &["get", "none"],
-        &["put", "none", "1"],
-        &["get", "none"],
-        &["del", "none"],
-        &["get", "none"],
-        &["del", "a", "--prev-kv"],
-        &["get", "a"],
-        &["put", "b", "1"],
-        &["get", "b"],
-        &["del", "b", "d"],
-        &["get", "b"],
-        &["put", "c", "3", "--lease=1234"],
-    ] {
-        same(&sides, arguments);
-    }
-    same_txn(&sides);
-    same(&sides, &["get", "b"]);
-}
-
-/// Reads a key through each proxy until one responds without the member, and so owns the key. The first proxy that
-/// reads it after a write owns it until the next write.
-async fn until_owned(side: &Side, proxies: &[KvClient<Channel>], key: &str) {
-    let port = side.server.url().rsplit_once(':').unwrap().1;
-    let port = port.parse().unwrap();
-    let read = RangeRequest {
-        key: key.to_owned().into(),
-        ..RangeRequest::default()
-    };
-    eventually("reads without the member", async || {
-        let mut seen = Vec::new();
-        for proxy in proxies {
-            let asked = || metric(port, "/metrics", "etcd_mvcc_range_total");
-            let before = asked();
-            for _ in 0..20 {
-                proxy.clone().range(read.clone()).await.unwrap();
-            }
-            let after = asked();
-            if before == after {
-                return Ok(());
-            }
-            seen.push((before, after));
-        }
-        Err(seen)
-    })
-    .await;
-}
-
-/// The owner of a key is not notified when the key's lease ends.
-#[tokio::test]
-async fn owned_keys_go_with_their_leases() {
-    let side = Side::start(Kind::Cairn, &[LEASING]);
-    let mut kv = KvClient::new(channel(&side.proxy.url));
-    put(&mut kv, "k", "1").await;
-    until_owned(&side, slice::from_ref(&kv), "k").await;
-    let mut leases = LeaseClient::new(channel(side.server.url()));
-    let grant = LeaseGrantRequest { ttl: 60, id: 7 };
-    leases.lease_grant(grant).await.unwrap();
-    let request = PutRequest {
-        key: "k".into(),
-        value: "2".into(),
-        lease: 7,
-        ..PutRequest::default()
-    };
-    kv.put(request).await.unwrap();
-    let read = |count_only| RangeRequest {
-        key: "k".into(),
-        count_only,
-        ..RangeRequest::default()
-    };
-    for expected in [1, 0] {
-        for count_only in [false, true, false, true] {
-            let found = kv.range(read(count_only)).await.unwrap().into_inner();
-            assert_eq!(found.count, expected);
-        }
-        if expected == 1 {
-            let revoke = LeaseRevokeRequest { id: 7 };
-            leases.lease_revoke(revoke).await.unwrap();
-        }
-    }
-}
-
-/// Two proxies own a key in turns. Every read sees all earlier acknowledged writes. Without writes, reads do not reach
-/// the members.
-#[tokio::test]
-async fn keys_are_owned_by_one_proxy_at_a_time() {
-    const WRITES: usize = 60;
-    for kinds in [[Kind::Cairn, Kind::Cairn], [Kind::Cairn, Kind::Etcd]] {
-        let side = Side::start(kinds[0], &[LEASING]);
-        let other = Proxy::start(kinds[1], side.folder.path(), side.server.url(), &[LEASING]);
-        let clients = [&side.proxy.url, &other.url].map(|url| KvClient::new(channel(url)));
-        put(&mut clients[0].clone(), "k", "0").await;
-        let (written, reads) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        let read = |at: usize| {
-            let mut kv = clients[at].clone();
-            let read = RangeRequest {
-                key: "k".into(),
-                ..RangeRequest::default()
-            };
-            async move { kv.range(read).await.unwrap().into_inner().kvs.remove(0) }
-        };
-        let reader = async |at: usize| {
-            while written.load(Relaxed) < WRITES {
-                let least = written.load(Relaxed);
-                let found = read(at).await;
-                let found: usize = str::from_utf8(&found.value).unwrap().parse().unwrap();
-                assert!(found >= least, "{kinds:?}: {found} after {least} by {at}");
-                reads.fetch_add(1, Relaxed);
-            }
-        };
-        let txn = |value: String| TxnRequest {
-            success: vec![RequestOp {
-                request: Some(Request::RequestPut(PutRequest {
-                    key: "k".into(),
-                    value: value.into(),
-                    ..PutRequest::default()
-                })),
-            }],
-            ..TxnRequest::default()
-        };
-        let writer = async {
-            for n in 1..=WRITES {
-                let mut kv = clients[n / 3 % 2].clone();
-                match n % 10 {
-                    // A transaction is a write like any other.
-                    0 => drop(kv.txn(txn(n.to_string())).await.unwrap()),
-                    _ => drop(put(&mut kv, "k", &n.to_string()).await),
-                }
-                written.store(n, Relaxed);
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        timeout(LIMIT, async {
-            tokio::join!(writer, reader(0), reader(0), reader(1), reader(1))
-        })
-        .await
-        .unwrap();
-        println!("{kinds:?}: {} reads", reads.load(Relaxed));
-        until_owned(&side, &clients, "k").await;
-        // A range delete removes all keys, whichever proxy owns them. The range excludes the ownership keys, because
-        // etcd's proxy would count its own.
-        let all = DeleteRangeRequest {
-            key: "a".into(),
-            range_end: "o".into(),
-            ..DeleteRangeRequest::default()
-        };
-        let deleted = clients[1].clone().delete_range(all).await.unwrap();
-        assert_eq!(deleted.into_inner().deleted, 1);
-        let read = RangeRequest {
-            key: "k".into(),
-            ..RangeRequest::default()
-        };
-        for mut kv in clients {
-            let found = kv.range(read.clone()).await.unwrap().into_inner();
-            assert_eq!(found.kvs, []);
-        }
+        let requested = (0..50).map(|n| (client as i64 + n) % 4 + 1);
+        assert_eq!(
+            received,
+            requested.map(|id| (id, ttl(id))).collect::<Vec<_>>()
+        );
     }
 }
 
 /// Serializable reads are cached, but never shared with a user that lacks permission. A client always reads its own
 /// writes.
 #[tokio::test]
-async fn shared_reads_show_what_was_written_through_the_proxy() {
-    let side = Side::start(Kind::Cairn, &[]);
-    let mut kv = KvClient::new(channel(&side.proxy.url));
+async fn cached_reads_see_own_writes() {
+    let proxied = ProxiedServer::start(Kind::Cairn, &[]);
+    let mut kv = KvClient::new(channel(&proxied.proxy.url));
     let read = RangeRequest {
         key: "k".into(),
         serializable: true,
         ..RangeRequest::default()
     };
+
     for n in 0..20 {
         put(&mut kv, "k", &n.to_string()).await;
         for _ in 0..5 {
@@ -837,15 +745,17 @@ async fn shared_reads_show_what_was_written_through_the_proxy() {
             assert_eq!(found.kvs[0].value, n.to_string());
         }
     }
+
     assert!(
         metric(
-            side.proxy.port,
+            proxied.proxy.port,
             "/proxy/metrics",
             "etcd_grpc_proxy_cache_hits_total"
         ) > 0.0
     );
+
     // Writes that bypass the proxy become visible soon.
-    let mut direct = KvClient::new(channel(side.server.url()));
+    let mut direct = KvClient::new(channel(proxied.server.url()));
     put(&mut direct, "k", "direct").await;
     eventually("the new value", async || {
         let found = kv.range(read.clone()).await.unwrap().into_inner();
@@ -859,14 +769,17 @@ async fn shared_reads_show_what_was_written_through_the_proxy() {
 }
 
 #[test]
-fn probes_and_dashboards_are_answered_alike() {
-    let mut sides = Side::both(&[]);
+fn probes_and_metrics_match_etcd_proxy() {
+    let mut pair = ProxiedServer::start_pair(&[]);
     for path in ["/health", "/proxy/health", "/none", "/"] {
-        let [cairn, etcd] = sides.each_ref().map(|side| page(side.proxy.port, path));
+        let [cairn, etcd] = pair
+            .each_ref()
+            .map(|proxied| page(proxied.proxy.port, path));
         assert_eq!(cairn, etcd, "{path}");
     }
-    for side in &sides {
-        metric(side.proxy.port, "/metrics", "etcd_server_has_leader");
+
+    for proxied in &pair {
+        metric(proxied.proxy.port, "/metrics", "etcd_server_has_leader");
         for name in [
             "cache_hits",
             "cache_keys",
@@ -874,19 +787,20 @@ fn probes_and_dashboards_are_answered_alike() {
             "events_coalescing",
         ] {
             let name = format!("etcd_grpc_proxy_{name}_total");
-            metric(side.proxy.port, "/proxy/metrics", &name);
+            metric(proxied.proxy.port, "/proxy/metrics", &name);
         }
     }
-    for side in &mut sides {
-        side.server.kill();
-        wait_for_page(side.proxy.port, "/health", 503, "\"health\":\"false\"");
-        assert!(side.proxy.process.is_running());
+
+    for proxied in &mut pair {
+        proxied.server.kill();
+        wait_for_page(proxied.proxy.port, "/health", 503, "\"health\":\"false\"");
+        assert!(proxied.proxy.process.is_running());
     }
 }
 
 /// A proxy that registers itself is known to one of the other kind.
 #[test]
-fn proxies_know_each_other() {
+fn registered_proxies_list_each_other() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
     let flags = ["--resolver-prefix=proxies", "--resolver-ttl=5"];
@@ -895,6 +809,7 @@ fn proxies_know_each_other() {
     let addresses = proxies
         .each_ref()
         .map(|proxy| proxy.url.trim_start_matches("http://"));
+
     for proxy in &proxies {
         let etcdctl = Etcdctl::new(&tool("etcdctl"), &proxy.url);
         let began = std::time::Instant::now();
@@ -910,40 +825,43 @@ fn proxies_know_each_other() {
 }
 
 #[test]
-fn both_sides_speak_tls() {
+fn tls_works_toward_clients_and_members() {
     let folder = tempfile::tempdir().unwrap();
     let files = folder.path();
     let ca = Authority::new("ca");
     let bundle = files.join("ca.crt");
     std::fs::write(&bundle, ca.pem()).unwrap();
-    let shown = ca.issue(files, "member", &Issue::default());
+    let key_files = ca.issue(files, "member", &Issue::default());
     let nameless = Issue {
         name: "",
         ..Issue::default()
     };
     let nameless = ca.issue(files, "nameless", &nameless);
+
     let flag = |name: &str, path: &Path| format!("--{name}={}", path.display());
     let member = Member::new(Kind::Cairn, "m").with_tls(vec![
-        flag("cert-file", &shown.certificate),
-        flag("key-file", &shown.key),
+        flag("cert-file", &key_files.certificate),
+        flag("key-file", &key_files.key),
         flag("trusted-ca-file", &bundle),
         "--client-cert-auth".to_owned(),
-        flag("peer-cert-file", &shown.certificate),
-        flag("peer-key-file", &shown.key),
+        flag("peer-cert-file", &key_files.certificate),
+        flag("peer-key-file", &key_files.key),
         flag("peer-trusted-ca-file", &bundle),
     ]);
     let mut server = member.launch(files, &[&member], "new");
     server.wait_ready();
-    let own = [
-        flag("cert-file", &shown.certificate),
-        flag("key-file", &shown.key),
+
+    let serving = [
+        flag("cert-file", &key_files.certificate),
+        flag("key-file", &key_files.key),
         flag("cacert", &bundle),
     ];
-    let called = [
+    let calling = [
         flag("cert", &nameless.certificate),
         flag("key", &nameless.key),
     ];
-    let all: Vec<&str> = own.iter().chain(&called).map(String::as_str).collect();
+    let all: Vec<&str> = serving.iter().chain(&calling).map(String::as_str).collect();
+
     for kind in [Kind::Cairn, Kind::Etcd] {
         let proxy = Proxy::start(kind, files, server.url(), &all);
         let url = proxy.url.replace("http", "https");
@@ -951,12 +869,17 @@ fn both_sides_speak_tls() {
         ok(etcdctl.run(&["put", "k", "v"]));
         assert_eq!(ok(etcdctl.run(&["get", "k"])), "k\nv\n");
     }
+
     // A certificate with a common name would make all clients that user.
     let port = free_port();
     let listen = format!("--listen-addr=127.0.0.1:{port}");
-    let named = [flag("cert", &shown.certificate), flag("key", &shown.key)];
+    let named = [
+        flag("cert", &key_files.certificate),
+        flag("key", &key_files.key),
+    ];
     let arguments = ["grpc-proxy", "start", &listen, &named[0], &named[1]];
-    let [cairn, etcd] = [Kind::Cairn, Kind::Etcd].map(|kind| said(&program(kind), &arguments));
+    let [cairn, etcd] =
+        [Kind::Cairn, Kind::Etcd].map(|kind| run_subcommand(&program(kind), &arguments));
     assert_eq!(cairn, etcd);
     assert!(
         cairn.2.contains("cert has non empty Common Name"),

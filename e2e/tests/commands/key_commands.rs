@@ -23,7 +23,8 @@ const FORMATS: [&str; 5] = [
     "-w json",
 ];
 /// Has each kind of character that a format may escape.
-const AWKWARD: &str = "\"'\\<é e\u{301}\u{a0}\u{200b}\u{1f600}\u{e0001}\u{7}\t\r\n\u{1b}\u{7f}";
+const SPECIAL_CHARACTERS: &str =
+    "\"'\\<é e\u{301}\u{a0}\u{200b}\u{1f600}\u{e0001}\u{7}\t\r\n\u{1b}\u{7f}";
 
 /// Each client with a server of its own. The servers have the same IDs, so that the whole output can be compared.
 struct Clients {
@@ -65,7 +66,7 @@ impl Clients {
         };
 
         clients.compare("put a 3", 0);
-        clients.compare_with_input("put b/1", AWKWARD, 0);
+        clients.compare_with_input("put b/1", SPECIAL_CHARACTERS, 0);
         for line in ["put b/2 ''", "put -- c -1", "put a 1"] {
             clients.compare(line, 0);
         }
@@ -84,17 +85,17 @@ impl Clients {
 
     /// Compares the first `lines` lines of a command that does not end.
     fn compare_start(&self, arguments: &[&str], lines: usize) {
-        let [own, expected] = [&self.cairn, &self.etcdctl].map(|client| {
+        let [actual, expected] = [&self.cairn, &self.etcdctl].map(|client| {
             let output = client.run_until(arguments, lines);
             Vec::from_iter(output.lines().take(lines).map(str::to_owned))
         });
         assert_eq!(expected.len(), lines, "{arguments:?}: {expected:?}");
-        assert_eq!(own, expected, "{arguments:?}");
+        assert_eq!(actual, expected, "{arguments:?}");
     }
 }
 
 #[test]
-fn get_prints_as_etcdctl_does() {
+fn get_output_matches_etcdctl() {
     let clients = Clients::start();
     for format in FORMATS.into_iter().chain(["-w protobuf"]) {
         for keys in ["a", "missing", "'' --prefix", "a c --limit 2"] {
@@ -122,7 +123,7 @@ fn get_prints_as_etcdctl_does() {
 }
 
 #[test]
-fn put_and_del_print_as_etcdctl_does() {
+fn put_and_del_output_matches_etcdctl() {
     let clients = Clients::start();
     for format in FORMATS.into_iter().chain(["-w protobuf"]) {
         for line in [
@@ -147,9 +148,11 @@ fn put_and_del_print_as_etcdctl_does() {
 }
 
 #[test]
-fn watch_prints_as_etcdctl_does() {
+fn watch_output_matches_etcdctl() {
     let clients = Clients::start();
     clients.compare("del a", 0);
+
+    // The number of lines that each format prints for the three events.
     for (format, lines) in FORMATS.into_iter().zip([13, 13, 37, 37, 1]) {
         clients.compare_start(
             &split(&format!("watch a --rev 1 --prev-kv {format}")),
@@ -165,7 +168,7 @@ fn watch_prints_as_etcdctl_does() {
 }
 
 #[test]
-fn mistakes_end_as_with_etcdctl() {
+fn usage_errors_exit_like_etcdctl() {
     let clients = Clients::start();
     for (line, code) in [
         ("get", 128),
@@ -203,9 +206,10 @@ fn mistakes_end_as_with_etcdctl() {
         "put a b --lease x",
         "watch a --rev 1 -- false",
     ] {
-        let [own, expected] = [&clients.cairn, &clients.etcdctl].map(|of| of.run(&split(line)));
+        let [actual, expected] =
+            [&clients.cairn, &clients.etcdctl].map(|client| client.run(&split(line)));
         assert_ne!(expected.code, 0, "{line}");
-        assert_eq!(own.code, expected.code, "{line}: {own:?}");
+        assert_eq!(actual.code, expected.code, "{line}: {actual:?}");
     }
 }
 
@@ -224,19 +228,17 @@ fn refused_put_writes_nothing() {
 fn watch_of_compacted_revision_is_canceled() {
     let folder = tempfile::tempdir().unwrap();
     let server = start_server(folder.path());
-    let (cairn, etcdctl) = (
-        client(server.url()),
-        Etcdctl::new(&tool("etcdctl"), server.url()),
-    );
+    let cairn = client(server.url());
+    let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
     for line in ["put a 1", "put a 2", "compact 3"] {
         ok(etcdctl.run(&split(line)));
     }
 
     for format in FORMATS {
         let line = format!("watch a --rev 1 {format}");
-        let own = cairn.run(&split(&line));
-        assert_eq!(own.code, 5, "{own:?}");
-        assert_eq!(own, etcdctl.run(&split(&line)));
+        let actual = cairn.run(&split(&line));
+        assert_eq!(actual.code, 5, "{actual:?}");
+        assert_eq!(actual, etcdctl.run(&split(&line)));
     }
 }
 
@@ -244,10 +246,8 @@ fn watch_of_compacted_revision_is_canceled() {
 fn users_and_leases_work_with_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Etcd, folder.path(), &[]);
-    let (cairn, etcdctl) = (
-        client(server.url()),
-        Etcdctl::new(&tool("etcdctl"), server.url()),
-    );
+    let cairn = client(server.url());
+    let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
     let granted = ok(etcdctl.run(&split("lease grant 600")));
     let lease = granted.split(' ').nth(1).unwrap();
     for line in [
@@ -268,9 +268,14 @@ fn users_and_leases_work_with_etcd() {
         ("watch a --user=guest:secret", 5),
         ("del a", 1),
     ] {
-        let (own, expected) = (cairn.run(&split(line)), etcdctl.run(&split(line)));
-        assert_eq!((own.code, expected.code), (code, code), "{line}: {own:?}");
-        assert_eq!(own.output, expected.output, "{line}");
+        let actual = cairn.run(&split(line));
+        let expected = etcdctl.run(&split(line));
+        assert_eq!(
+            (actual.code, expected.code),
+            (code, code),
+            "{line}: {actual:?}"
+        );
+        assert_eq!(actual.output, expected.output, "{line}");
     }
 }
 
@@ -305,7 +310,7 @@ fn lost_output_is_an_error() {
 }
 
 #[test]
-fn unreachable_endpoint_is_named_or_passed_over() {
+fn unreachable_endpoint_is_named_or_skipped() {
     let folder = tempfile::tempdir().unwrap();
     let server = start_server(folder.path());
     let closed = format!("127.0.0.1:{}", free_port());
@@ -357,13 +362,13 @@ fn watch_survives_restart_of_each_member() {
 fn readme_commands_put_and_get_a_key() {
     let folder = tempfile::tempdir().unwrap();
     let server = start_server(folder.path());
-    let typed = |page: &str, words: &str| {
+    let run_documented = |page: &str, words: &str| {
         let command = pages::command(page, words);
         ok(client(server.url()).run(&split(&command)[1..]))
     };
-    assert_eq!(typed("README.md", "cairn put greeting"), "OK\n");
+    assert_eq!(run_documented("README.md", "cairn put greeting"), "OK\n");
     assert_eq!(
-        typed("README.md", "cairn get greeting"),
+        run_documented("README.md", "cairn get greeting"),
         "greeting\nhello\n"
     );
 }

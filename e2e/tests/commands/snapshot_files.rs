@@ -11,7 +11,7 @@ use std::{
 
 use e2e::{Etcdctl, Kind, Member, Server, etcdctl::ok, pages, process::signal, programs, tool};
 
-use crate::durability::snapshots::{revision, state, text, work};
+use crate::durability::snapshots::{revision, state, text, write_workload};
 
 /// Restores `s.db` of the parent folder as the member that [`Server::start`] runs.
 const RESTORE: [&str; 6] = [
@@ -25,6 +25,8 @@ const RESTORE: [&str; 6] = [
 
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
+/// The length of the checksum at the end of a snapshot file.
+const SHA256_BYTES: usize = 32;
 
 /// The exit code and output of a command.
 #[derive(Debug, PartialEq)]
@@ -49,11 +51,12 @@ fn run(program: &str, folder: &Path, arguments: &[&str], env: &[(&str, &str)]) -
         .stdin(Stdio::null())
         .output()
         .unwrap();
+
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     // etcd's tools log what they do.
     let is_log = |line: &&str| line.starts_with('{') || line.starts_with("20");
-    let errors = text(&output.stderr);
-    let errors: Vec<&str> = errors.lines().filter(|line| !is_log(line)).collect();
+    let stderr = text(&output.stderr);
+    let errors: Vec<&str> = stderr.lines().filter(|line| !is_log(line)).collect();
     CommandResult {
         code: output.status.code(),
         output: text(&output.stdout),
@@ -66,7 +69,7 @@ fn cairn(folder: &Path, arguments: &[&str]) -> CommandResult {
 }
 
 /// The output of a command that must succeed.
-fn done(result: CommandResult) -> String {
+fn expect_success(result: CommandResult) -> String {
     assert_eq!(result.code, Some(0), "{result:?}");
     result.output
 }
@@ -76,45 +79,46 @@ fn etcdctl(server: &Server) -> Etcdctl {
 }
 
 /// A server with some of everything, and a snapshot of it.
-fn saved(kind: Kind, folder: &Path) -> Server {
+fn start_and_save(kind: Kind, folder: &Path) -> Server {
     let server = Server::start(kind, folder, &[]);
-    work(&server, 1);
-    work(&server, 2);
+    write_workload(&server, 1);
+    write_workload(&server, 2);
     let env = [("ETCDCTL_ENDPOINTS", server.url())];
-    done(run("cairn", folder, &["save", "s.db"], &env));
+    expect_success(run("cairn", folder, &["save", "s.db"], &env));
     server
 }
 
 #[test]
-fn files_are_saved_and_described_as_by_etcds_tools() {
+fn save_and_status_match_etcd_tools() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
-        let server = saved(kind, folder);
+        let server = start_and_save(kind, folder);
         let env = [("ETCDCTL_ENDPOINTS", server.url())];
         let theirs = run("etcdctl", folder, &["save", "s.db"], &env);
         assert_eq!(run("cairn", folder, &["save", "s.db"], &env), theirs);
         assert!(!folder.join("s.db.part").exists());
 
-        done(cairn(folder, &["verify", "s.db"]));
-        for form in ["simple", "table", "json", "fields", "protobuf", "yaml"] {
-            let status = ["status", "s.db", "-w", form];
+        expect_success(cairn(folder, &["verify", "s.db"]));
+        for format in ["simple", "table", "json", "fields", "protobuf", "yaml"] {
+            let status = ["status", "s.db", "-w", format];
             let theirs = run("etcdutl", folder, &status, &[]);
             assert_eq!(cairn(folder, &status), theirs, "{kind:?}");
         }
+
         // Without its checksum, as a copy of the database.
         let bytes = fs::read(folder.join("s.db")).unwrap();
-        fs::write(folder.join("copy.db"), &bytes[..bytes.len() - 32]).unwrap();
+        fs::write(folder.join("copy.db"), &bytes[..bytes.len() - SHA256_BYTES]).unwrap();
         let status = ["status", "copy.db"];
         assert_eq!(cairn(folder, &status), run("etcdutl", folder, &status, &[]));
-        let checked = done(cairn(folder, &["verify", "copy.db"]));
+        let checked = expect_success(cairn(folder, &["verify", "copy.db"]));
         assert!(checked.contains("no SHA-256"), "{checked}");
     }
 }
 
 /// Command lines as Kubernetes' guide and backup jobs have them. etcd's tools show that they are right.
 #[test]
-fn the_command_lines_of_etcds_tools_work_unchanged() {
+fn command_lines_of_etcd_tools_work_unchanged() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     // Without this file the member counts no usage.
@@ -131,6 +135,7 @@ fn the_command_lines_of_etcds_tools_work_unchanged() {
     ] {
         ok(etcdctl(&server).run(&line.split(' ').collect::<Vec<_>>()));
     }
+
     let run = |program: &Path, line: &str| {
         let line = line.replace("URL", server.url());
         let mut command = Command::new(program);
@@ -143,7 +148,8 @@ fn the_command_lines_of_etcds_tools_work_unchanged() {
     let token = format!("--auth-jwt-token={}", login["token"].as_str().unwrap());
 
     let cairn = programs().join("cairn");
-    for (theirs, line, works) in [
+    for (etcd_tool, line, succeeds) in [
+        // The tool of etcd, its arguments, and whether it succeeds.
         (
             "etcdctl",
             "--endpoints URL/ --user=system:backup --password word snapshot save s.db",
@@ -173,16 +179,17 @@ fn the_command_lines_of_etcds_tools_work_unchanged() {
         ),
         ("etcdutl", "--data-dir restored snapshot restore s.db", true),
     ] {
-        for program in [&tool(theirs), &cairn] {
+        for program in [&tool(etcd_tool), &cairn] {
             let _ = fs::remove_dir_all(folder.join("restored"));
             let output = run(program, line);
             assert_eq!(
                 output.status.success(),
-                works,
+                succeeds,
                 "{program:?} {line}: {output:?}"
             );
         }
     }
+
     assert!(folder.join("restored/member/snap/db").exists());
     for command in ["usage", "backup now --archive=archive"] {
         let output = run(&cairn, &format!("--endpoints=URL {token} {command}"));
@@ -192,7 +199,7 @@ fn the_command_lines_of_etcds_tools_work_unchanged() {
 
 /// Values of half a page make leaves of many pages, which etcd itself never writes.
 #[test]
-fn a_snapshot_is_as_long_as_its_rows_and_etcd_compacts_in_it() {
+fn snapshot_is_dense_and_etcd_can_compact_it() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let overwrite = |server: &Server, round: usize| {
@@ -201,20 +208,21 @@ fn a_snapshot_is_as_long_as_its_rows_and_etcd_compacts_in_it() {
         let txn = ["txn", "--interactive=false"];
         ok(etcdctl(server).run_with(&txn, &format!("\n{puts}\n\n")));
     };
+
     let server = Server::start(Kind::Cairn, folder, &[]);
     (0..8).for_each(|round| overwrite(&server, round));
     let env = [("ETCDCTL_ENDPOINTS", server.url())];
-    done(run("etcdctl", folder, &["save", "s.db"], &env));
+    expect_success(run("etcdctl", folder, &["save", "s.db"], &env));
     let in_use = etcdctl(&server).status(&[])["dbSizeInUse"]
         .as_u64()
         .unwrap();
     let length = fs::metadata(folder.join("s.db")).unwrap().len();
     assert!(length < in_use + in_use / 10, "{length} for {in_use}");
 
-    let inner = folder.join("restored");
-    fs::create_dir(&inner).unwrap();
-    done(run("etcdutl", &inner, &RESTORE, &[]));
-    let restored = Server::start(Kind::Etcd, &inner, &[]);
+    let restore_folder = folder.join("restored");
+    fs::create_dir(&restore_folder).unwrap();
+    expect_success(run("etcdutl", &restore_folder, &RESTORE, &[]));
+    let restored = Server::start(Kind::Etcd, &restore_folder, &[]);
     let [ours, theirs] = [&server, &restored].map(|server| {
         overwrite(server, 8);
         ok(etcdctl(server).run(&["compact", "--physical", "7"]));
@@ -225,36 +233,41 @@ fn a_snapshot_is_as_long_as_its_rows_and_etcd_compacts_in_it() {
     assert_eq!(ours, theirs);
     // etcdutl checks all pages.
     let env = [("ETCDCTL_ENDPOINTS", restored.url())];
-    done(run("etcdctl", &inner, &["save", "s.db"], &env));
-    done(run("etcdutl", &inner, &["status", "s.db"], &[]));
+    expect_success(run("etcdctl", &restore_folder, &["save", "s.db"], &env));
+    expect_success(run("etcdutl", &restore_folder, &["status", "s.db"], &[]));
 }
 
 #[test]
-fn mistakes_end_as_with_etcds_tools_and_change_nothing() {
+fn errors_match_etcd_tools_and_change_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
-    drop(saved(Kind::Etcd, folder));
+    drop(start_and_save(Kind::Etcd, folder));
     let bytes = fs::read(folder.join("s.db")).unwrap();
-    let file = |name: &str, bytes: &[u8]| fs::write(folder.join(name), bytes).unwrap();
-    file("copy.db", &bytes[..bytes.len() - 32]);
+    let write_file = |name: &str, bytes: &[u8]| fs::write(folder.join(name), bytes).unwrap();
+    write_file("copy.db", &bytes[..bytes.len() - SHA256_BYTES]);
     let mut changed = bytes.clone();
     let middle = changed.len() / 2;
     changed[middle] ^= 1;
-    file("changed.db", &changed);
-    file("zipped.db", b"\x1f\x8b\x08\0\0\0\0\0\0\0\0\0");
-    file("cut.db", &bytes[..bytes.len() / 2 / 4096 * 4096]);
-    file("empty.db", b"");
+    write_file("changed.db", &changed);
+
+    // The header of a gzip file.
+    write_file("zipped.db", b"\x1f\x8b\x08\0\0\0\0\0\0\0\0\0");
+    write_file("cut.db", &bytes[..bytes.len() / 2 / 4096 * 4096]);
+    write_file("empty.db", b"");
+
     let names = || {
-        let names = fs::read_dir(folder).unwrap();
-        let mut names: Vec<_> = names.map(|entry| entry.unwrap().file_name()).collect();
+        let mut names: Vec<_> = fs::read_dir(folder)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name())
+            .collect();
         names.sort();
         names
     };
     let before = names();
 
     // Errors begin with the message of etcd's tools. Advice may follow.
-    let long = "http://127.0.0.1:5";
-    let cluster = format!("--initial-cluster=default={long}");
+    let peer_url = "http://127.0.0.1:5";
+    let cluster = format!("--initial-cluster=default={peer_url}");
     let twice = "--initial-cluster=default=http://localhost:2380,b=http://localhost:2380";
     for arguments in [
         &["status"][..],
@@ -272,10 +285,8 @@ fn mistakes_end_as_with_etcds_tools_and_change_nothing() {
         &["restore", "copy.db", "--data-dir=new"],
         &["restore", "changed.db", "--data-dir=new"],
     ] {
-        let (ours, theirs) = (
-            cairn(folder, arguments),
-            run("etcdutl", folder, arguments, &[]),
-        );
+        let ours = cairn(folder, arguments);
+        let theirs = run("etcdutl", folder, arguments, &[]);
         // etcd's tool leaves a partial directory.
         let _ = fs::remove_dir_all(folder.join("new"));
         assert_eq!(ours.code, theirs.code, "{arguments:?}: {ours:?} {theirs:?}");
@@ -304,6 +315,7 @@ fn mistakes_end_as_with_etcds_tools_and_change_nothing() {
             assert_eq!(names(), before, "{command} {file}");
         }
     }
+
     let verified = cairn(folder, &["verify", "changed.db"]);
     assert!(verified.errors.contains("is damaged"), "{verified:?}");
     let several = ["save", "new.db", "--endpoints=a:1,b:1"];
@@ -314,6 +326,7 @@ fn mistakes_end_as_with_etcds_tools_and_change_nothing() {
         ours.errors.starts_with(&theirs.errors),
         "{ours:?} {theirs:?}"
     );
+
     let unreachable = ["save", "new.db", "--endpoints=127.0.0.1:1"];
     let result = cairn(folder, &unreachable);
     assert_eq!(result.code, Some(5), "{result:?}");
@@ -321,7 +334,7 @@ fn mistakes_end_as_with_etcds_tools_and_change_nothing() {
 }
 
 #[test]
-fn an_interrupted_save_leaves_nothing() {
+fn interrupted_save_leaves_no_file() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
     server.signal("STOP");
@@ -331,12 +344,14 @@ fn an_interrupted_save_leaves_nothing() {
         .current_dir(folder.path())
         .spawn()
         .unwrap();
+
     let part = folder.path().join("s.db.part");
     let began = Instant::now();
     while !part.exists() {
         assert!(began.elapsed() < LIMIT, "no file is begun");
         sleep(Duration::from_millis(10));
     }
+
     signal(save.id(), "INT");
     assert_eq!(save.wait().unwrap().code(), Some(130));
     assert!(!part.exists() && !folder.path().join("s.db").exists());
@@ -345,20 +360,20 @@ fn an_interrupted_save_leaves_nothing() {
 
 /// A single member with a separate log directory.
 #[test]
-fn a_restored_member_has_all_that_the_old_one_had() {
+fn restored_member_has_same_state() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
-    let server = saved(Kind::Cairn, folder);
+    let server = start_and_save(Kind::Cairn, folder);
     let expected = state(&server);
     for kind in [Kind::Etcd, Kind::Cairn] {
-        let inner = folder.join(format!("{kind:?}"));
-        fs::create_dir(&inner).unwrap();
-        let wal = format!("--wal-dir={}", inner.join("log-dir/wal").display());
-        let result = cairn(&inner, &[&RESTORE[..], &[&wal]].concat());
-        done(result);
-        let mut restored = Server::start(kind, &inner, &[&wal]);
+        let restore_folder = folder.join(format!("{kind:?}"));
+        fs::create_dir(&restore_folder).unwrap();
+        let wal = format!("--wal-dir={}", restore_folder.join("log-dir/wal").display());
+        let result = cairn(&restore_folder, &[&RESTORE[..], &[&wal]].concat());
+        expect_success(result);
+        let mut restored = Server::start(kind, &restore_folder, &[&wal]);
         assert_eq!(state(&restored), expected, "{kind:?}");
-        work(&restored, 3);
+        write_workload(&restored, 3);
         let later = state(&restored);
         restored.kill();
         restored.restart();
@@ -368,12 +383,12 @@ fn a_restored_member_has_all_that_the_old_one_had() {
 
 /// Users, three members of either kind that either tool restored, and a watcher of the old cluster.
 #[test]
-fn a_restored_cluster_goes_on_where_no_client_has_been() {
+fn restore_with_revision_bump_cancels_old_watchers() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let old = Server::start(Kind::Etcd, folder, &[]);
-    work(&old, 1);
-    let seen = revision(&old);
+    write_workload(&old, 1);
+    let old_revision = revision(&old);
     for command in [
         &["user", "add", "root:secret"][..],
         &["user", "grant-role", "root", "root"],
@@ -392,11 +407,12 @@ fn a_restored_cluster_goes_on_where_no_client_has_been() {
     ] {
         ok(etcdctl(&old).run(command));
     }
+
     let endpoint = ["--endpoints", old.url()];
     let refused = cairn(folder, &[&["save", "s.db"], &endpoint[..]].concat());
     assert_eq!(refused.code, Some(5), "{refused:?}");
     let user = ["--user", "root:secret"];
-    done(cairn(
+    expect_success(cairn(
         folder,
         &[&["save", "s.db"], &endpoint[..], &user].concat(),
     ));
@@ -422,8 +438,9 @@ fn a_restored_cluster_goes_on_where_no_client_has_been() {
             "--bump-revision=1000000",
             "--mark-compacted",
         ];
-        done(run(program, folder, &arguments, &[]));
+        expect_success(run(program, folder, &arguments, &[]));
     }
+
     let servers = Server::found(folder, &members);
     let as_root =
         |server: &Server, command: &[&str]| ok(etcdctl(server).run(&[command, &user].concat()));
@@ -434,17 +451,19 @@ fn a_restored_cluster_goes_on_where_no_client_has_been() {
     };
     let hashes: Vec<String> = servers.iter().map(hash).collect();
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
+
     for server in &servers {
         let value = as_root(server, &["get", "k/01", "--print-value-only"]);
         assert_eq!(value, "late 1\n");
-        let from = format!("--rev={seen}");
+        let from = format!("--rev={old_revision}");
         let watched = etcdctl(server).run(&[&["watch", "k/01", &from], &user[..]].concat());
         assert!(watched.errors.contains("has been compacted"), "{watched:?}");
-        let hers = ["--user", "ann:hers"];
-        ok(etcdctl(server).run(&[&["get", "k/01"], &hers[..]].concat()));
-        let refused = etcdctl(server).run(&[&["put", "k/01", "x"], &hers[..]].concat());
+        let as_ann = ["--user", "ann:hers"];
+        ok(etcdctl(server).run(&[&["get", "k/01"], &as_ann[..]].concat()));
+        let refused = etcdctl(server).run(&[&["put", "k/01", "x"], &as_ann[..]].concat());
         assert!(refused.errors.contains("permission denied"), "{refused:?}");
     }
+
     as_root(&servers[2], &["put", "k/01", "new"]);
     let json = as_root(&servers[0], &["get", "k/01", "-w", "json"]);
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
@@ -453,13 +472,14 @@ fn a_restored_cluster_goes_on_where_no_client_has_been() {
 
 /// Runs the commands of `docs/server/backups.md`.
 #[test]
-fn the_page_works_as_it_is_written() {
+fn commands_in_backup_manual_work() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let server = Server::start(Kind::Cairn, folder, &[]);
     ok(etcdctl(&server).run(&["put", "k", "v"]));
     let path = format!("{}:/usr/bin:/bin", text(&programs()));
-    let typed = |page: &str, words: &str| {
+
+    let run_documented = |page: &str, words: &str| {
         let output = Command::new("sh")
             .args(["-ec", &pages::command(page, words)])
             .current_dir(folder)
@@ -467,18 +487,17 @@ fn the_page_works_as_it_is_written() {
             .envs([("PATH", &path[..]), ("ETCDCTL_ENDPOINTS", server.url())])
             .output()
             .unwrap();
-        let (result, errors) = (
-            String::from_utf8_lossy(&output.stdout).into_owned(),
-            String::from_utf8_lossy(&output.stderr).into_owned(),
-        );
+        let result = String::from_utf8_lossy(&output.stdout).into_owned();
+        let errors = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{words}: {result}{errors}");
         result
     };
-    typed("docs/server/backups.md", "snapshot save");
-    assert!(typed("docs/server/backups.md", "snapshot status").contains("TOTAL KEYS"));
-    assert!(typed("docs/server/backups.md", "snapshot verify").contains("is intact"));
-    typed("docs/server/backups.md", "--data-dir restored");
+
+    run_documented("docs/server/backups.md", "snapshot save");
+    assert!(run_documented("docs/server/backups.md", "snapshot status").contains("TOTAL KEYS"));
+    assert!(run_documented("docs/server/backups.md", "snapshot verify").contains("is intact"));
+    run_documented("docs/server/backups.md", "--data-dir restored");
     assert!(folder.join("restored/member/snap/db").exists());
-    typed("docs/server/backups.md", "--name m1");
+    run_documented("docs/server/backups.md", "--name m1");
     assert!(folder.join("m1.etcd/member/snap/db").exists());
 }

@@ -13,13 +13,13 @@ use e2e::{
     client::LIMIT,
     etcdctl::ok,
     free_port,
-    process::{said, words},
+    process::{log_messages, run_subcommand},
     program, tool,
 };
 use serde_json::{Value, json};
 
 #[test]
-fn what_cannot_start_is_said_in_etcds_words() {
+fn invalid_arguments_are_reported_like_etcd() {
     for arguments in [
         &["gateway"][..],
         &["gateway", "nonsense"],
@@ -74,14 +74,14 @@ fn what_cannot_start_is_said_in_etcds_words() {
         &["gateway", "start", "--listen-addr=nothing.invalid:5"],
     ] {
         let [expected, found] =
-            [Kind::Etcd, Kind::Cairn].map(|kind| said(&program(kind), arguments));
+            [Kind::Etcd, Kind::Cairn].map(|kind| run_subcommand(&program(kind), arguments));
         assert_eq!(found, expected, "{arguments:?}");
     }
 }
 
 /// etcd checks only its exact listen address, and otherwise forwards to itself.
 #[test]
-fn a_gateway_does_not_lead_to_itself() {
+fn own_address_as_endpoint_is_refused() {
     let port = free_port();
     for (listen, endpoint) in [
         ("0.0.0.0", "127.0.0.1"),
@@ -93,7 +93,7 @@ fn a_gateway_does_not_lead_to_itself() {
         let listen = format!("--listen-addr={listen}:{port}");
         let endpoint = format!("--endpoints={endpoint}:{port}");
         let arguments = ["gateway", &listen, &endpoint, "start"];
-        let (code, output, _) = said(&program(Kind::Cairn), &arguments);
+        let (code, output, _) = run_subcommand(&program(Kind::Cairn), &arguments);
         assert_eq!(code, Some(1), "{arguments:?}");
         assert!(
             output.contains("should not resolve to the gateway listen addr"),
@@ -103,35 +103,39 @@ fn a_gateway_does_not_lead_to_itself() {
 }
 
 /// Connections that a port has accepted and not closed.
-fn connections(port: u16) -> usize {
+fn open_connections(port: u16) -> usize {
+    const TCP_LISTEN: &str = "0A";
+    const TCP_TIME_WAIT: &str = "06";
+
     let all = std::fs::read_to_string("/proc/net/tcp").unwrap();
-    let own = format!(":{port:04X}");
+    let port_suffix = format!(":{port:04X}");
     // Neither the listener nor closed connections that the kernel still lists.
-    let open = |line: &&str| {
+    let is_open = |line: &&str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        fields[1].ends_with(&own) && !["0A", "06"].contains(&fields[3])
+        fields[1].ends_with(&port_suffix) && ![TCP_LISTEN, TCP_TIME_WAIT].contains(&fields[3])
     };
-    all.lines().skip(1).filter(open).count()
+    all.lines().skip(1).filter(is_open).count()
 }
 
 /// A loop of two gateways cannot be detected at the start. Only Cairn: etcd's gateways use up all file descriptors.
 #[test]
-fn gateways_that_lead_to_each_other_make_few_connections() {
+fn loop_of_two_gateways_opens_few_connections() {
     let folder = tempfile::tempdir().unwrap();
     let ports = [free_port(), free_port()];
-    let mut gateways = [0, 1].map(|at| {
+    let mut gateways = [0, 1].map(|index| {
         let arguments = [
             "gateway".to_owned(),
             "start".to_owned(),
-            format!("--listen-addr=127.0.0.1:{}", ports[at]),
-            format!("--endpoints=127.0.0.1:{}", ports[1 - at]),
+            format!("--listen-addr=127.0.0.1:{}", ports[index]),
+            format!("--endpoints=127.0.0.1:{}", ports[1 - index]),
         ];
-        let log = folder.path().join(format!("{at}.log"));
-        Process::of(Command::new(program(Kind::Cairn)), &log, &arguments, &[])
+        let log = folder.path().join(format!("{index}.log"));
+        Process::spawn(Command::new(program(Kind::Cairn)), &log, &arguments, &[])
     });
     for gateway in &mut gateways {
         gateway.wait_for("ready to proxy client requests");
     }
+
     let mut client = TcpStream::connect(("127.0.0.1", ports[0])).unwrap();
     client.write_all(b"PRI * HTTP/2.0\r\n").unwrap();
     let expected = "the endpoint does not answer its connections";
@@ -140,20 +144,26 @@ fn gateways_that_lead_to_each_other_make_few_connections() {
         .iter()
         .any(|gateway| gateway.log().contains(expected))
     {
-        let open = ports.map(connections);
+        let open = ports.map(open_connections);
         assert!(open.iter().all(|open| *open < 600), "{open:?}");
         assert!(began.elapsed() < LIMIT, "nothing is noticed");
         std::thread::sleep(Duration::from_millis(20));
     }
+
     drop(client);
-    while ports.map(connections) != [0, 0] {
-        assert!(began.elapsed() < LIMIT, "{:?}", ports.map(connections));
+    while ports.map(open_connections) != [0, 0] {
+        assert!(began.elapsed() < LIMIT, "{:?}", ports.map(open_connections));
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
 /// Starts a gateway and waits until it serves.
-fn gateway(kind: Kind, log: &Path, endpoints: &str, more: &[&str]) -> (Process, String) {
+fn start_gateway(
+    kind: Kind,
+    log: &Path,
+    endpoints: &str,
+    extra_flags: &[&str],
+) -> (Process, String) {
     let address = format!("127.0.0.1:{}", free_port());
     let mut arguments = vec![
         "gateway".to_owned(),
@@ -161,10 +171,11 @@ fn gateway(kind: Kind, log: &Path, endpoints: &str, more: &[&str]) -> (Process, 
         format!("--listen-addr={address}"),
         format!("--endpoints={endpoints}"),
     ];
-    arguments.extend(more.iter().map(|&argument| argument.to_owned()));
+    arguments.extend(extra_flags.iter().map(|&argument| argument.to_owned()));
     let command = Command::new(program(kind));
-    let mut process = Process::of(command, log, &arguments, &[]);
+    let mut process = Process::spawn(command, log, &arguments, &[]);
     process.wait_for("ready to proxy client requests");
+
     let log = process.log();
     let ready = log.lines().find(|line| line.contains("ready to proxy"));
     let ready: Value = serde_json::from_str(ready.unwrap()).unwrap();
@@ -178,49 +189,54 @@ fn gateway(kind: Kind, log: &Path, endpoints: &str, more: &[&str]) -> (Process, 
 
 /// A gateway forwards clients to the first member, to the other one when the first dies, and to the first again when it
 /// returns.
-fn goes_round(gateway_kind: Kind, member_kind: Kind) -> Vec<String> {
+fn run_failover(gateway_kind: Kind, member_kind: Kind) -> Vec<String> {
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let mut servers = [0, 1].map(|at| Server::start(member_kind, folders[at].path(), &[]));
-    for (at, server) in servers.iter().enumerate() {
+    let mut servers = [0, 1].map(|index| Server::start(member_kind, folders[index].path(), &[]));
+    for (index, server) in servers.iter().enumerate() {
         let direct = Etcdctl::new(&tool("etcdctl"), server.url());
-        ok(direct.run(&["put", "name", &at.to_string()]));
+        ok(direct.run(&["put", "name", &index.to_string()]));
     }
+
     let log = folders[0].path().join("gateway.log");
     let endpoints = format!("{},{}", servers[0].url(), servers[1].url());
-    let (mut gateway, address) = gateway(gateway_kind, &log, &endpoints, &["--retry-delay=200ms"]);
-    let through = Etcdctl::new(&tool("etcdctl"), &format!("http://{address}"));
+    let (mut gateway, address) =
+        start_gateway(gateway_kind, &log, &endpoints, &["--retry-delay=200ms"]);
+    let via_gateway = Etcdctl::new(&tool("etcdctl"), &format!("http://{address}"));
     let names = || -> Vec<String> {
-        let name = |_| ok(through.run(&["get", "name", "--print-value-only"]));
+        let name = |_| ok(via_gateway.run(&["get", "name", "--print-value-only"]));
         (0..4)
             .map(name)
             .map(|name| name.trim().to_owned())
             .collect()
     };
+
     let found = names();
     assert!(
         found.contains(&"0".to_owned()) && found.contains(&"1".to_owned()),
         "{found:?}"
     );
     // A watch is one long connection, to whichever member the gateway chose.
-    let watched = through.run_until(&["watch", "name", "--rev=1"], 3);
+    let watched = via_gateway.run_until(&["watch", "name", "--rev=1"], 3);
     assert!(watched.starts_with("PUT\nname\n"), "{watched}");
+
     servers[0].kill();
     assert_eq!(names(), ["1"; 4]);
     gateway.wait_for("deactivated endpoint");
     gateway.wait_for("failed to activate endpoint");
+
     servers[0].restart();
     gateway.wait_for("\"activated\"");
     let found = names();
     assert!(found.contains(&"0".to_owned()), "{found:?}");
     assert!(gateway.is_running());
-    words(&gateway.log())
+    log_messages(&gateway.log())
 }
 
 #[test]
-fn clients_go_round_a_member_that_died_until_it_is_back() {
-    let expected = goes_round(Kind::Etcd, Kind::Cairn);
-    assert_eq!(goes_round(Kind::Cairn, Kind::Etcd), expected);
-    assert_eq!(goes_round(Kind::Cairn, Kind::Cairn), expected);
+fn clients_avoid_dead_member_until_it_returns() {
+    let expected = run_failover(Kind::Etcd, Kind::Cairn);
+    assert_eq!(run_failover(Kind::Cairn, Kind::Etcd), expected);
+    assert_eq!(run_failover(Kind::Cairn, Kind::Cairn), expected);
 }
 
 #[test]
@@ -232,7 +248,7 @@ fn systemd_is_notified() {
     let address = format!("--listen-addr=127.0.0.1:{}", free_port());
     let arguments = ["gateway", "start", &address];
     let env = [("NOTIFY_SOCKET", path.to_str().unwrap())];
-    let _gateway = Process::of(command, &folder.path().join("log"), &arguments, &env);
+    let _gateway = Process::spawn(command, &folder.path().join("log"), &arguments, &env);
     let mut datagram = [0; 64];
     let n = socket.recv(&mut datagram).unwrap();
     assert_eq!(&datagram[..n], b"READY=1");
@@ -240,7 +256,7 @@ fn systemd_is_notified() {
 
 /// SRV records name the members. Members without TLS and unreachable members are skipped.
 #[test]
-fn members_are_taken_from_records() {
+fn endpoints_are_discovered_from_srv_records() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
     let port = server.url().rsplit(':').next().unwrap().parse().unwrap();
@@ -253,25 +269,27 @@ fn members_are_taken_from_records() {
     ] {
         names.service(service, "a.example.test", port, 0);
     }
+
     let run = |kind: Kind, arguments: &[&str]| {
         let address = format!("127.0.0.1:{}", free_port());
         let listen = format!("--listen-addr={address}");
         let mut all = vec!["gateway", "start", &listen, "--discovery-srv=example.test"];
         all.extend(arguments);
         let log = folder.path().join("gateway.log");
-        let mut process = Process::of(names.command(&program(kind)), &log, &all, &[]);
+        let mut process = Process::spawn(names.command(&program(kind)), &log, &all, &[]);
         process.wait_for("ready to proxy client requests");
-        let through = Etcdctl::new(&tool("etcdctl"), &format!("http://{address}"));
+        let via_gateway = Etcdctl::new(&tool("etcdctl"), &format!("http://{address}"));
         let log = process.log();
         if !log.contains("127.0.0.1:2379") {
-            ok(through.run(&["put", "k", "v"]));
+            ok(via_gateway.run(&["put", "k", "v"]));
         }
         let last = log.lines().last().unwrap().to_owned();
         (
-            words(&log),
+            log_messages(&log),
             last.contains(&format!("a.example.test.:{port}")),
         )
     };
+
     for arguments in [
         &[][..],
         &["--insecure-discovery", "--discovery-srv-name=x"],
@@ -281,6 +299,7 @@ fn members_are_taken_from_records() {
         let expected = run(Kind::Etcd, arguments);
         assert_eq!(run(Kind::Cairn, arguments), expected, "{arguments:?}");
     }
+
     let without_records = |kind: Kind| {
         let mut command = names.command(&program(kind));
         command.args(["gateway", "start", "--discovery-srv=nosuch.test"]);

@@ -28,13 +28,13 @@ const SIGTERM: i32 = 15;
 const SIGINT: i32 = 2;
 
 /// A server in a folder of its own.
-struct Place {
+struct Setup {
     folder: tempfile::TempDir,
     client: u16,
     peer: u16,
 }
 
-impl Place {
+impl Setup {
     fn new() -> Self {
         Self {
             folder: tempfile::tempdir().unwrap(),
@@ -51,8 +51,9 @@ impl Place {
         format!("http://127.0.0.1:{}", self.client)
     }
 
-    fn arguments(&self, more: &[&str]) -> Vec<String> {
-        let (client, peer) = (self.url(), format!("http://127.0.0.1:{}", self.peer));
+    fn arguments(&self, extra_flags: &[&str]) -> Vec<String> {
+        let client = self.url();
+        let peer = format!("http://127.0.0.1:{}", self.peer);
         let mut arguments = vec![
             "--name=m".to_owned(),
             format!("--data-dir={}", self.data().display()),
@@ -62,7 +63,7 @@ impl Place {
             format!("--initial-advertise-peer-urls={peer}"),
             format!("--initial-cluster=m={peer}"),
         ];
-        arguments.extend(more.iter().map(|&argument| argument.to_owned()));
+        arguments.extend(extra_flags.iter().map(|&argument| argument.to_owned()));
         arguments
     }
 
@@ -102,7 +103,7 @@ impl Place {
             .unwrap()
             .map(|entry| entry.unwrap().path());
         let mut segments: Vec<PathBuf> = names
-            .filter(|path| path.extension().is_some_and(|of| of == "wal"))
+            .filter(|path| path.extension().is_some_and(|extension| extension == "wal"))
             .collect();
         segments.sort();
         segments.pop().unwrap()
@@ -110,15 +111,16 @@ impl Place {
 }
 
 /// A case that both servers reject: flags, environment variables, the exit code, and a part of the message.
-type Refused<'a> = (&'a [&'a str], &'a [(&'a str, &'a str)], i32, &'a str);
+type Refusal<'a> = (&'a [&'a str], &'a [(&'a str, &'a str)], i32, &'a str);
 
 /// etcd's log message for flags that parse but fail validation.
-const UNVERIFIED: &str = "failed to verify flags";
+const VERIFY_FAILED: &str = "failed to verify flags";
 /// Without this flag the other tracing flags are not validated.
 const TRACING: &str = "--enable-distributed-tracing";
 
 #[test]
-fn flags_that_mean_nothing_are_refused_as_etcd_does() {
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
+fn invalid_flags_are_refused_like_etcd() {
     let etcd = tool("etcd");
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
@@ -126,13 +128,15 @@ fn flags_that_mean_nothing_are_refused_as_etcd_does() {
     fs::write(path("file"), "").unwrap();
     let config_file = format!("--config-file={}", path("bad.yml").display());
     let data_in_file = format!("--data-dir={}", path("file/data").display());
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let taken = format!("http://{}", taken.local_addr().unwrap());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let busy_url = format!("http://{}", listener.local_addr().unwrap());
     let url = format!("http://127.0.0.1:{}", free_port());
-    let listen_taken = format!("--listen-client-urls={taken}");
+    let listen_taken = format!("--listen-client-urls={busy_url}");
     let advertise = format!("--advertise-client-urls={url}");
     let listen = format!("--listen-client-urls={url}");
-    let cases: &[Refused<'_>] = &[
+
+    let cases: &[Refusal<'_>] = &[
+        // Flags, environment variables, exit code, part of the message.
         (
             &["--nonsense"],
             &[],
@@ -346,46 +350,49 @@ fn flags_that_mean_nothing_are_refused_as_etcd_does() {
             "ddress already in use",
         ),
     ];
+
     let peer = format!("http://127.0.0.1:{}", free_port());
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     for (arguments, env, code, expected_text) in cases {
-        let mut unverified = false;
-        for etcds in [true, false] {
+        let mut etcd_failed_to_verify = false;
+        for is_etcd in [true, false] {
             let data = path("data");
-            let mut all = vec![];
-            let named = |name| arguments.iter().any(|argument| argument.starts_with(name));
+            let mut flags = vec![];
+            let has_flag = |name| arguments.iter().any(|argument| argument.starts_with(name));
             // A config file replaces all flags. Otherwise the case's own flags come last, because the last value wins.
-            if !named("--config-file") {
-                all.push(format!("--data-dir={}", data.display()));
-                all.push(format!("--listen-peer-urls={peer}"));
-                if !named("--listen-client-urls") {
-                    all.push(listen.clone());
-                    all.push(advertise.clone());
+            if !has_flag("--config-file") {
+                flags.push(format!("--data-dir={}", data.display()));
+                flags.push(format!("--listen-peer-urls={peer}"));
+                if !has_flag("--listen-client-urls") {
+                    flags.push(listen.clone());
+                    flags.push(advertise.clone());
                 }
             }
-            all.extend(arguments.iter().map(|&argument| argument.to_owned()));
+            flags.extend(arguments.iter().map(|&argument| argument.to_owned()));
+
             let log = path("log");
-            let mut process = if etcds {
-                Process::of(Command::new(&etcd), &log, &all, env)
+            let mut process = if is_etcd {
+                Process::spawn(Command::new(&etcd), &log, &flags, env)
             } else {
-                Process::cairn(&log, &all, env)
+                Process::cairn(&log, &flags, env)
             };
             let status = process.wait_end();
             let log = process.log().replace("\\\"", "\"");
-            let program = if etcds { "etcd" } else { "cairn" };
+
+            let program = if is_etcd { "etcd" } else { "cairn" };
             let found = format!("{program} {arguments:?} {env:?}: {status}: {log}");
-            let mut right = status.code() == Some(*code) && log.contains(expected_text);
+            let mut is_expected = status.code() == Some(*code) && log.contains(expected_text);
             // etcd validates some flags only when the server starts.
-            right &= log.contains(UNVERIFIED) || !unverified;
-            unverified = log.contains(UNVERIFIED);
-            if !right || (!etcds && (data.exists() || log.contains("panicked"))) {
-                wrong.push(found);
+            is_expected &= log.contains(VERIFY_FAILED) || !etcd_failed_to_verify;
+            etcd_failed_to_verify = log.contains(VERIFY_FAILED);
+            if !is_expected || (!is_etcd && (data.exists() || log.contains("panicked"))) {
+                mismatches.push(found);
             }
             // etcd creates its data directory before it finds the error.
             let _ = fs::remove_dir_all(&data);
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 /// Scripts look for the error in the configured log output. The log settings of a config file apply only if the whole
@@ -395,7 +402,8 @@ fn flag_errors_go_to_the_configured_log() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
         let path = |name: &str| folder.path().join(format!("{kind:?}.{name}"));
-        let (log, file) = (path("log"), path("yaml"));
+        let log = path("log");
+        let file = path("yaml");
         let settings = json!({"heartbeat-interval": 0, "log-outputs": [&log]});
         fs::write(&file, settings.to_string()).unwrap();
         let in_flags = [
@@ -403,9 +411,10 @@ fn flag_errors_go_to_the_configured_log() {
             format!("--log-outputs={}", log.display()),
         ];
         let in_file = [format!("--config-file={}", file.display())];
+
         for (flags, logged) in [(&in_flags[..], true), (&in_file, false)] {
             let command = Command::new(program(kind));
-            let mut process = Process::of(command, &path("output"), flags, &[]);
+            let mut process = Process::spawn(command, &path("output"), flags, &[]);
             assert_eq!(process.wait_end().code(), Some(1), "{}", process.log());
             let output = if logged {
                 fs::read_to_string(&log).unwrap()
@@ -416,55 +425,59 @@ fn flag_errors_go_to_the_configured_log() {
             let line: Value = serde_json::from_str(output.lines().last().unwrap()).unwrap();
             let line = ["level", "msg", "error"].map(|field| line[field].as_str().unwrap());
             let expected = "--heartbeat-interval must be >0 (set to 0ms)";
-            assert_eq!(line, ["warn", UNVERIFIED, expected], "{kind:?}");
+            assert_eq!(line, ["warn", VERIFY_FAILED, expected], "{kind:?}");
         }
     }
+
     // In this case etcd exits silently.
     let quiet = ["--heartbeat-interval=0", "--log-level=error"];
     let mut process = Process::cairn(&folder.path().join("quiet"), &quiet, &[]);
     assert_eq!(process.wait_end().code(), Some(1));
-    assert!(process.log().contains(UNVERIFIED), "{}", process.log());
+    assert!(process.log().contains(VERIFY_FAILED), "{}", process.log());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_data_directory_of_etcd_without_its_log_is_refused_unchanged() {
-    let place = Place::new();
-    let log = place.folder.path().join("etcd.log");
-    let mut etcd = Process::of(Command::new(tool("etcd")), &log, &place.arguments(&[]), &[]);
+async fn etcd_directory_without_log_is_refused_unchanged() {
+    let setup = Setup::new();
+    let log = setup.folder.path().join("etcd.log");
+    let mut etcd = Process::spawn(Command::new(tool("etcd")), &log, &setup.arguments(&[]), &[]);
     etcd.wait_for(READY);
-    put(&place.url(), "k", "v").await;
-    let besides = Place {
+    put(&setup.url(), "k", "v").await;
+
+    let second = Setup {
         folder: tempfile::tempdir().unwrap(),
         client: free_port(),
         peer: free_port(),
     };
-    let mut arguments = besides.arguments(&[]);
-    arguments.push(format!("--data-dir={}", place.data().display()));
-    let mut cairn = Process::cairn(&besides.folder.path().join("log"), &arguments, &[]);
+    let mut arguments = second.arguments(&[]);
+    arguments.push(format!("--data-dir={}", setup.data().display()));
+    let mut cairn = Process::cairn(&second.folder.path().join("log"), &arguments, &[]);
     assert_eq!(cairn.wait_end().code(), Some(1), "{}", cairn.log());
     let message = "another process has it open; end that etcd first";
     assert!(cairn.log().contains(message), "{}", cairn.log());
-    put(&place.url(), "k", "still there").await;
+
+    put(&setup.url(), "k", "still there").await;
     etcd.kill();
-    fs::remove_dir_all(place.data().join("member/wal")).unwrap();
-    place.assert_refuses(&[
+    fs::remove_dir_all(setup.data().join("member/wal")).unwrap();
+    setup.assert_refuses(&[
         "is a database of etcd",
         "give --wal-dir as that etcd had it",
     ]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_data_directory_serves_one_process() {
-    let place = Place::new();
-    let mut first = place.serve();
-    put(&place.url(), "k", "v").await;
-    let second = Place {
+async fn second_process_on_data_directory_is_refused() {
+    let setup = Setup::new();
+    let mut first = setup.serve();
+    put(&setup.url(), "k", "v").await;
+
+    let second = Setup {
         folder: tempfile::tempdir().unwrap(),
         client: free_port(),
         peer: free_port(),
     };
     let mut arguments = second.arguments(&[]);
-    arguments[1] = format!("--data-dir={}", place.data().display());
+    arguments[1] = format!("--data-dir={}", setup.data().display());
     let mut process = Process::cairn(&second.folder.path().join("log"), &arguments, &[]);
     assert_eq!(process.wait_end().code(), Some(1), "{}", process.log());
     assert!(
@@ -474,19 +487,21 @@ async fn one_data_directory_serves_one_process() {
         "{}",
         process.log()
     );
+
     // With identical flags, the port conflict is detected first.
     let mut process = Process::cairn(
         &second.folder.path().join("log"),
-        &place.arguments(&[]),
+        &setup.arguments(&[]),
         &[],
     );
     assert_eq!(process.wait_end().code(), Some(1), "{}", process.log());
     assert!(process.log().contains("is another server running"));
+
     // The first server is not affected.
-    put(&place.url(), "k", "w").await;
+    put(&setup.url(), "k", "w").await;
     first.kill();
-    let _process = place.serve();
-    assert_eq!(get(&place.url(), "k", false).await.as_deref(), Some("w"));
+    let _process = setup.serve();
+    assert_eq!(get(&setup.url(), "k", false).await.as_deref(), Some("w"));
 }
 
 /// The offset at which the records of a segment end. The rest is zeros.
@@ -498,79 +513,83 @@ fn end_of_records(segment: &Path) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_torn_tail_is_cut_and_damage_is_refused() {
-    let place = Place::new();
-    let mut process = place.serve();
+async fn torn_tail_is_cut_and_damage_is_refused() {
+    let setup = Setup::new();
+    let mut process = setup.serve();
     for n in 0..20 {
-        put(&place.url(), &format!("k{n}"), &"v".repeat(300)).await;
+        put(&setup.url(), &format!("k{n}"), &"v".repeat(300)).await;
     }
     process.kill();
+
     // A torn write: its length and its first bytes reached the disk before the power cut.
-    let segment = place.segment();
+    let segment = setup.segment();
     let end = end_of_records(&segment);
     let file = OpenOptions::new().write(true).open(&segment).unwrap();
     file.write_all_at(&4000_u64.to_le_bytes(), end).unwrap();
     file.write_all_at(&[8, 2, 16, 77], end + 8).unwrap();
-    let mut process = place.serve();
+
+    let mut process = setup.serve();
     assert!(
         process.log().contains("cut a torn tail off the log"),
         "{}",
         process.log()
     );
     for n in 0..20 {
-        let found = get(&place.url(), &format!("k{n}"), false).await;
+        let found = get(&setup.url(), &format!("k{n}"), false).await;
         assert_eq!(found.map(|value| value.len()), Some(300));
     }
-    put(&place.url(), "after", "w").await;
+    put(&setup.url(), "after", "w").await;
     process.kill();
 
     // Corrupt a byte in the middle.
     let mut byte = [0];
-    let at = end / 2;
+    let offset = end / 2;
     let file = OpenOptions::new()
         .read(true)
         .write(true)
         .open(&segment)
         .unwrap();
-    file.read_exact_at(&mut byte, at).unwrap();
-    file.write_all_at(&[byte[0] ^ 0x10], at).unwrap();
-    place.assert_refuses(&[
+    file.read_exact_at(&mut byte, offset).unwrap();
+    file.write_all_at(&[byte[0] ^ 0x10], offset).unwrap();
+    setup.assert_refuses(&[
         "is damaged at byte",
         "the member does not start",
         "remove the member from the cluster",
     ]);
+
     // With the byte restored, the member starts.
-    file.write_all_at(&byte, at).unwrap();
-    let _process = place.serve();
+    file.write_all_at(&byte, offset).unwrap();
+    let _process = setup.serve();
     assert_eq!(
-        get(&place.url(), "after", false).await.as_deref(),
+        get(&setup.url(), "after", false).await.as_deref(),
         Some("w")
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn parts_of_data_that_do_not_belong_together_are_refused() {
-    let place = Place::new();
-    let mut process = place.serve();
-    put(&place.url(), "k", "v").await;
+async fn mismatched_log_and_engine_are_refused() {
+    let setup = Setup::new();
+    let mut process = setup.serve();
+    put(&setup.url(), "k", "v").await;
     process.kill();
-    let member = place.data().join("member");
-    let kept = place.folder.path().join("kept");
-    copy(&member.join("wal"), &kept);
+    let member = setup.data().join("member");
+    let older_log = setup.folder.path().join("kept");
+    copy(&member.join("wal"), &older_log);
 
     // A membership change flushes the engine. Then the older log is restored.
-    let mut process = place.serve();
-    let mut client = ClusterClient::new(channel(&place.url()));
+    let mut process = setup.serve();
+    let mut client = ClusterClient::new(channel(&setup.url()));
     let learner = MemberAddRequest {
         peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()],
         is_learner: true,
     };
     client.member_add(learner).await.unwrap();
     process.kill();
-    let newer = place.folder.path().join("newer");
-    fs::rename(member.join("wal"), &newer).unwrap();
-    copy(&kept, &member.join("wal"));
-    let mut process = place.start();
+    let newer_log = setup.folder.path().join("newer");
+    fs::rename(member.join("wal"), &newer_log).unwrap();
+    copy(&older_log, &member.join("wal"));
+
+    let mut process = setup.start();
     assert_eq!(process.wait_end().code(), Some(1), "{}", process.log());
     assert!(
         process.log().contains("parts of the log are missing"),
@@ -580,39 +599,40 @@ async fn parts_of_data_that_do_not_belong_together_are_refused() {
 
     // No log at all.
     fs::remove_dir_all(member.join("wal")).unwrap();
-    place.assert_refuses(&["holds an engine, but there is no log", "--wal-dir"]);
+    setup.assert_refuses(&["holds an engine, but there is no log", "--wal-dir"]);
 
     // An engine in a format that a later version writes.
-    fs::rename(&newer, member.join("wal")).unwrap();
+    fs::rename(&newer_log, member.join("wal")).unwrap();
     let format = member.join("engine/0000000000000000/CAIRN_FORMAT");
     fs::write(&format, "2\n").unwrap();
-    place.assert_refuses(&["has engine format 2", "start the newer cairn"]);
+    setup.assert_refuses(&["has engine format 2", "start the newer cairn"]);
     fs::write(&format, "1\n").unwrap();
 
     // Another member's engine.
-    let other = Place::new();
+    let other = Setup::new();
     let mut process = other.serve();
     put(&other.url(), "foreign", "v").await;
     process.kill();
-    let own = place.folder.path().join("own");
-    fs::rename(member.join("engine"), &own).unwrap();
+    let own_engine = setup.folder.path().join("own");
+    fs::rename(member.join("engine"), &own_engine).unwrap();
     fs::rename(other.data().join("member/engine"), member.join("engine")).unwrap();
-    let mut process = place.start();
+    let mut process = setup.start();
     assert_eq!(process.wait_end().code(), Some(1), "{}", process.log());
     assert!(
         process.log().contains("and the log beside it that of"),
         "{}",
         process.log()
     );
+
     // As the message says: without an engine, the state is rebuilt from the log.
     fs::remove_dir_all(member.join("engine")).unwrap();
-    let _process = place.serve();
-    assert_eq!(get(&place.url(), "k", false).await.as_deref(), Some("v"));
-    assert_eq!(get(&place.url(), "foreign", false).await, None);
+    let _process = setup.serve();
+    assert_eq!(get(&setup.url(), "k", false).await.as_deref(), Some("v"));
+    assert_eq!(get(&setup.url(), "foreign", false).await, None);
 }
 
 /// Whether this process ignores SIGINT, which its children inherit. A shell sets this for background jobs.
-fn ignores_interrupts() -> bool {
+fn is_sigint_ignored() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let ignored = u64::from_str_radix(ignored.unwrap().trim(), 16).unwrap();
@@ -620,25 +640,26 @@ fn ignores_interrupts() -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_termination_signal_is_handled_at_any_time_of_the_start() {
-    let place = Place::new();
+async fn termination_signal_is_handled_during_start() {
+    let setup = Setup::new();
     // A signal that the process inherits as ignored is lost until its handler is installed.
-    let words = if ignores_interrupts() {
+    let signals = if is_sigint_ignored() {
         ["TERM", "TERM"]
     } else {
         ["TERM", "INT"]
     };
+
     // Random delays, because the timing of a start differs from run to run.
     let mut random = StdRng::seed_from_u64(e2e::setting("CAIRN_SEED", 1));
-    let mut by_itself = 0;
+    let mut clean_exits = 0;
     for round in 0..24 {
-        let mut process = place.start();
+        let mut process = setup.start();
         std::thread::sleep(Duration::from_millis(random.random_range(0..150)));
-        process.signal(words[round % 2]);
+        process.signal(signals[round % 2]);
         let status = process.wait_end();
         use std::os::unix::process::ExitStatusExt;
         match (status.code(), status.signal()) {
-            (Some(0), _) => by_itself += 1,
+            (Some(0), _) => clean_exits += 1,
             // Killed before it installed its signal handlers.
             (None, Some(SIGTERM | SIGINT)) => {}
             _ => panic!("{status}: {}", process.log()),
@@ -649,11 +670,12 @@ async fn a_termination_signal_is_handled_at_any_time_of_the_start() {
             process.log()
         );
     }
-    assert!(by_itself > 0, "no start lived long enough to be asked");
-    let _process = place.serve();
-    put(&place.url(), "k", "v").await;
+
+    assert!(clean_exits > 0, "no start lived long enough to be asked");
+    let _process = setup.serve();
+    put(&setup.url(), "k", "v").await;
     assert_eq!(
-        status(&place.url()).await.leader,
-        status(&place.url()).await.header.unwrap().member_id
+        status(&setup.url()).await.leader,
+        status(&setup.url()).await.header.unwrap().member_id
     );
 }

@@ -19,10 +19,10 @@ use e2e::{
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
 /// Time for a server's own work after its start.
-const SETTLE: Duration = Duration::from_secs(2);
-const POLL: Duration = Duration::from_millis(20);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Small segments: the log is soon truncated, and etcd cannot start on it.
-const SHORT: [&str; 2] = [
+const SHORT_LOG_FLAGS: [&str; 2] = [
     "--cairn-wal-segment-bytes=65536",
     "--snapshot-catchup-entries=10",
 ];
@@ -49,20 +49,20 @@ fn keys(server: &Server) -> String {
         .join("\n")
 }
 
-fn wait(what: &str, server: &Server, mut holds: impl FnMut() -> bool) {
+fn wait(what: &str, server: &Server, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
-    while !holds() {
+    while !condition() {
         assert!(began.elapsed() < LIMIT, "{what}:\n{}", server.log());
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Waits until a server has exited, and returns its log. The server must not have served clients.
-fn refused(mut server: Server) -> String {
+fn wait_for_refusal(mut server: Server) -> String {
     let began = Instant::now();
     while server.ended().is_none() {
         assert!(began.elapsed() < LIMIT, "it runs on:\n{}", server.log());
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
     assert!(!server.is_ready(), "it served:\n{}", server.log());
     server.log()
@@ -73,43 +73,46 @@ fn database(data: &Path) -> PathBuf {
 }
 
 #[test]
-fn no_etcd_gets_into_the_directory_of_a_cairn_that_runs() {
+fn etcd_cannot_open_directory_of_running_cairn() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
     // The log is complete, so an etcd could start on it.
     let mut cairn = Server::start(Kind::Cairn, folder.path(), &[]);
     run(&cairn, &["put", "k", "v"]);
     for kind in [Kind::Etcd, Kind::Etcd36] {
-        let known = keys(&cairn);
+        let keys_before = keys(&cairn);
         let log = folder.path().join(format!("{kind:?}.log"));
-        let output = refused(Server::launch_single(kind, &data, log, &[]));
+        let output = wait_for_refusal(Server::launch_single(kind, &data, log, &[]));
         assert!(output.contains("file already locked"), "{output}");
-        assert_eq!(keys(&cairn), known);
+        assert_eq!(keys(&cairn), keys_before);
+
         // The etcd created its database before it failed.
         assert!(database(&data).exists());
         cairn.kill();
         cairn.restart();
-        assert_eq!(keys(&cairn), known);
+        assert_eq!(keys(&cairn), keys_before);
         assert!(!database(&data).exists());
         run(&cairn, &["put", "k", &format!("{kind:?}")]);
     }
 }
 
 #[test]
-fn no_cairn_gets_into_the_directory_of_an_etcd_that_runs() {
+fn cairn_cannot_open_directory_of_running_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
     let mut etcd = Server::start(Kind::Etcd, folder.path(), &[]);
     run(&etcd, &["put", "k", "v"]);
-    let known = keys(&etcd);
+    let keys_before = keys(&etcd);
+
     let log = || folder.path().join("cairn.log");
-    let output = refused(Server::launch_single(Kind::Cairn, &data, log(), &[]));
+    let output = wait_for_refusal(Server::launch_single(Kind::Cairn, &data, log(), &[]));
     assert!(output.contains("another process has it open"), "{output}");
     assert!(output.contains("member/snap/db"), "{output}");
+
     // The lock on the log is enough.
     let flag = format!("--wal-dir={}", data.join("member/wal").display());
     let other = folder.path().join("other");
-    let output = refused(Server::launch_single(Kind::Cairn, &other, log(), &[&flag]));
+    let output = wait_for_refusal(Server::launch_single(Kind::Cairn, &other, log(), &[&flag]));
     assert!(
         output.contains("another process uses this data directory"),
         "{output}"
@@ -119,57 +122,60 @@ fn no_cairn_gets_into_the_directory_of_an_etcd_that_runs() {
     run(&etcd, &["put", "k2", "v"]);
     etcd.kill();
     etcd.restart();
-    assert!(keys(&etcd).len() > known.len());
+    assert!(keys(&etcd).len() > keys_before.len());
 }
 
 /// Each failed start of etcd leaves a different kind of database.
 #[test]
-fn a_cairn_goes_on_after_a_visit_of_etcd_that_failed() {
+fn cairn_restarts_after_failed_etcd_start() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
-    let mut cairn = Server::start(Kind::Cairn, folder.path(), &SHORT);
+    let mut cairn = Server::start(Kind::Cairn, folder.path(), &SHORT_LOG_FLAGS);
     fill(&cairn, 0);
     wait("a short log", &cairn, || {
         !data
             .join("member/wal/0000000000000000-0000000000000000.wal")
             .exists()
     });
-    let real = folder.path().join("real");
-    fs::create_dir(&real).unwrap();
-    let mut etcd = Server::start(Kind::Etcd, &real, &[]);
+
+    let etcd_folder = folder.path().join("real");
+    fs::create_dir(&etcd_folder).unwrap();
+    let mut etcd = Server::start(Kind::Etcd, &etcd_folder, &[]);
     run(&etcd, &["put", "k", "v"]);
     etcd.stop();
-    let real = database(&real.join("data"));
+    let etcd_database = database(&etcd_folder.join("data"));
 
-    type Visit<'a> = &'a dyn Fn();
-    let visits: [(&str, Visit<'_>); 5] = [
+    type LeaveDatabase<'a> = &'a dyn Fn();
+    let failed_starts: [(&str, LeaveDatabase<'_>); 5] = [
         ("no entry was applied", &|| {
             let log = folder.path().join("etcd.log");
-            refused(Server::launch_single(Kind::Etcd, &data, log, &[]));
+            wait_for_refusal(Server::launch_single(Kind::Etcd, &data, log, &[]));
         }),
         ("it is empty", &|| fs::write(database(&data), "").unwrap()),
         ("no entry was applied", &|| {
             let log = folder.path().join("etcd36.log");
-            refused(Server::launch_single(Kind::Etcd36, &data, log, &[]));
+            wait_for_refusal(Server::launch_single(Kind::Etcd36, &data, log, &[]));
         }),
         // A truncated file.
         ("damaged database of etcd", &|| {
-            let bytes = fs::read(&real).unwrap();
+            let bytes = fs::read(&etcd_database).unwrap();
             fs::write(database(&data), &bytes[..5000]).unwrap();
         }),
         ("damaged database of etcd", &|| {
             fs::write(database(&data), vec![0; 16 << 10]).unwrap();
         }),
     ];
-    for (round, (says, visit)) in visits.into_iter().enumerate() {
-        let known = keys(&cairn);
+
+    for (round, (message, leave_database)) in failed_starts.into_iter().enumerate() {
+        let keys_before = keys(&cairn);
         cairn.stop();
+
         fs::create_dir_all(data.join("member/snap")).unwrap();
         for unfinished in ["tmp123", "db.tmp.456"] {
             fs::write(data.join("member/snap").join(unfinished), "x").unwrap();
         }
-        visit();
-        assert!(database(&data).exists(), "{says}: nothing is left");
+        leave_database();
+        assert!(database(&data).exists(), "{message}: nothing is left");
         let check = Command::new(target_folder().join("cairn"))
             .arg("check")
             .arg(format!("--data-dir={}", data.display()))
@@ -182,26 +188,29 @@ fn a_cairn_goes_on_after_a_visit_of_etcd_that_failed() {
         cairn.restart();
         let log = cairn.log();
         assert!(
-            log.contains(says) && log.contains("member/snap/db"),
-            "{says}: {log}"
+            log.contains(message) && log.contains("member/snap/db"),
+            "{message}: {log}"
         );
-        assert_eq!(keys(&cairn), known, "{says}");
-        let left = fs::read_dir(data.join("member/snap")).unwrap();
-        let left = left.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        let left: Vec<String> = left.filter(|name| !name.ends_with("superseded")).collect();
-        assert!(left.is_empty(), "{left:?}");
+        assert_eq!(keys(&cairn), keys_before, "{message}");
+
+        let leftovers: Vec<String> = fs::read_dir(data.join("member/snap"))
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .filter(|name| !name.ends_with("superseded"))
+            .collect();
+        assert!(leftovers.is_empty(), "{leftovers:?}");
         fill(&cairn, round + 1);
     }
 }
 
 /// An etcd that finds no cluster to join leaves a database and no log.
 #[test]
-fn a_cluster_is_founded_where_an_etcd_did_not_begin() {
+fn bootstrap_succeeds_after_failed_etcd_join() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
     let log = folder.path().join("etcd.log");
-    let joins = ["--initial-cluster-state=existing"];
-    refused(Server::launch_single(Kind::Etcd, &data, log, &joins));
+    let join_flags = ["--initial-cluster-state=existing"];
+    wait_for_refusal(Server::launch_single(Kind::Etcd, &data, log, &join_flags));
     assert!(database(&data).exists());
     let cairn = Server::start(Kind::Cairn, folder.path(), &[]);
     run(&cairn, &["put", "k", "v"]);
@@ -215,29 +224,31 @@ fn a_cluster_is_founded_where_an_etcd_did_not_begin() {
     let data = other.join("data");
     fs::rename(data.join("member/wal"), other.join("wal")).unwrap();
     let log = folder.path().join("refused.log");
-    let output = refused(Server::launch_single(Kind::Cairn, &data, log, &[]));
+    let output = wait_for_refusal(Server::launch_single(Kind::Cairn, &data, log, &[]));
     assert!(output.contains("there is no log in"), "{output}");
 }
 
 /// An etcd that is started without `--wal-dir` finds no log and bootstraps a new cluster with the same IDs.
 #[test]
-fn a_state_of_another_log_is_not_taken_over() {
+fn database_of_another_log_is_ignored() {
     let folder = tempfile::tempdir().unwrap();
     let flag = format!("--wal-dir={}", folder.path().join("wal").display());
     let mut cairn = Server::start(Kind::Cairn, folder.path(), &[&flag]);
     run(&cairn, &["put", "k", "cairn"]);
-    let known = keys(&cairn);
+    let keys_before = keys(&cairn);
     cairn.stop();
+
     let mut etcd = Server::start(Kind::Etcd, folder.path(), &[]);
     fill(&etcd, 1);
     etcd.stop();
+
     cairn.restart();
     assert!(
         cairn.log().contains("belongs to another log"),
         "{}",
         cairn.log()
     );
-    assert_eq!(keys(&cairn), known);
+    assert_eq!(keys(&cairn), keys_before);
     run(&cairn, &["put", "k", "later"]);
     cairn.kill();
     cairn.restart();
@@ -262,13 +273,14 @@ fn modes(folder: &Path) -> Vec<(PathBuf, u32)> {
 }
 
 #[test]
-fn only_the_owner_can_access_what_a_server_writes() {
+fn written_files_are_private_to_owner() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
     fs::create_dir(&data).unwrap();
-    let allow =
+    let set_mode =
         |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
-    allow(&data, 0o755);
+    set_mode(&data, 0o755);
+
     let warning = |kind, log: &str| {
         let log = folder.path().join(log);
         let mut server = Server::launch_single(kind, &data, log, &[]);
@@ -281,6 +293,7 @@ fn only_the_owner_can_access_what_a_server_writes() {
         server.stop();
         (line["level"].clone(), line["error"].clone())
     };
+
     let first_warning = warning(Kind::Cairn, "1");
     for (path, mode) in modes(&data) {
         assert_eq!(mode & 0o077, 0, "{}: {mode:o}", path.display());
@@ -294,21 +307,22 @@ fn only_the_owner_can_access_what_a_server_writes() {
     // The modes of earlier versions, and of Kubernetes for a pod's `fsGroup`.
     let engine = data.join("member/engine");
     for (before, after) in [(0o755, 0o700), (0o2775, 0o2770)] {
-        allow(&engine, before);
+        set_mode(&engine, before);
         assert_eq!(warning(Kind::Cairn, "2"), first_warning);
         let mode = fs::metadata(&engine).unwrap().permissions().mode() & 0o7777;
         assert_eq!(mode, after);
     }
+
     let copied = folder.path().join("copied");
     copy(&out, &copied);
     fs::remove_dir_all(&data).unwrap();
     fs::rename(&copied, &data).unwrap();
-    allow(&data, 0o755);
+    set_mode(&data, 0o755);
     assert_eq!(warning(Kind::Etcd, "3"), first_warning);
 }
 
 /// Bytes that a process has written to disks.
-fn written(server: &Server) -> u64 {
+fn written_bytes(server: &Server) -> u64 {
     let io = fs::read_to_string(format!("/proc/{}/io", server.pid())).unwrap();
     let line = io
         .lines()
@@ -317,14 +331,14 @@ fn written(server: &Server) -> u64 {
 }
 
 #[test]
-fn a_start_writes_little() {
+fn start_writes_few_bytes() {
     const MAX_BYTES: u64 = 4 << 20;
     let folder = tempfile::tempdir().unwrap();
     let mut cairn = Server::start(Kind::Cairn, folder.path(), &[]);
     for _ in 0..2 {
         run(&cairn, &["put", "k", "v"]);
-        std::thread::sleep(SETTLE);
-        let bytes = written(&cairn);
+        std::thread::sleep(SETTLE_TIME);
+        let bytes = written_bytes(&cairn);
         assert!(bytes < MAX_BYTES, "{bytes}");
         cairn.stop();
         cairn.restart();

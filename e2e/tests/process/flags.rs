@@ -21,7 +21,7 @@ use tokio::{
 use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
 
 /// Kilobytes of a process that are locked in memory.
-fn locked(server: &Server) -> u64 {
+fn locked_kib(server: &Server) -> u64 {
     let status = fs::read_to_string(format!("/proc/{}/status", server.pid())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmLck:"));
     line.unwrap()
@@ -32,18 +32,20 @@ fn locked(server: &Server) -> u64 {
 }
 
 #[test]
-fn memory_is_locked_when_asked_for() {
+fn memory_mlock_locks_memory() {
     let folder = tempfile::tempdir().unwrap();
     let start = |kind, name: &str, flags: &[&str]| {
         let folder = folder.path().join(name);
         fs::create_dir(&folder).unwrap();
         Server::start(kind, &folder, flags)
     };
+
     for kind in [Kind::Cairn, Kind::Etcd] {
         let name = format!("{kind:?}");
-        assert_eq!(locked(&start(kind, &format!("{name}-plain"), &[])), 0);
-        assert!(locked(&start(kind, &name, &["--memory-mlock"])) > 0);
+        assert_eq!(locked_kib(&start(kind, &format!("{name}-plain"), &[])), 0);
+        assert!(locked_kib(&start(kind, &name, &["--memory-mlock"])) > 0);
     }
+
     // Without the privilege, the server does not start and says what to do.
     let data = folder.path().join("refused");
     let output = Command::new("setpriv")
@@ -63,15 +65,16 @@ fn memory_is_locked_when_asked_for() {
 
 /// The flags determine the cluster ID and the maximum number of learners, as in etcd.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clusters_token_and_its_learners_are_as_in_etcd() {
+async fn cluster_token_and_max_learners_match_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let flags = ["--initial-cluster-token=another", "--max-learners=2"];
-    let mut seen = Vec::new();
+    let mut outcomes = Vec::new();
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let of_kind = folder.path().join(format!("{kind:?}"));
-        fs::create_dir(&of_kind).unwrap();
-        let server = Server::start(kind, &of_kind, &flags);
+        let kind_folder = folder.path().join(format!("{kind:?}"));
+        fs::create_dir(&kind_folder).unwrap();
+        let server = Server::start(kind, &kind_folder, &flags);
         let mut cluster = ClusterClient::new(channel(server.url()));
+
         let mut results = Vec::new();
         for port in 11..14 {
             let add = MemberAddRequest {
@@ -84,15 +87,16 @@ async fn a_clusters_token_and_its_learners_are_as_in_etcd() {
                 Err(status) => format!("{:?} {}", status.code(), status.message()),
             });
         }
-        seen.push(results);
+        outcomes.push(results);
     }
-    assert_eq!(seen[0], seen[1]);
-    assert_eq!(seen[0][0], seen[0][1]);
-    assert!(seen[0][2].contains("too many learner"), "{seen:?}");
+
+    assert_eq!(outcomes[0], outcomes[1]);
+    assert_eq!(outcomes[0][0], outcomes[0][1]);
+    assert!(outcomes[0][2].contains("too many learner"), "{outcomes:?}");
 }
 
 /// Whether a server accepts a client that supports only this TLS version.
-async fn speaks(port: u16, ca: &Path, version: Version) -> bool {
+async fn accepts_tls_version(port: u16, ca: &Path, version: Version) -> bool {
     let options = Options {
         trusted_ca: Some(ca.to_owned()),
         min_version: version,
@@ -109,18 +113,20 @@ async fn speaks(port: u16, ca: &Path, version: Version) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn versions_of_tls_are_those_that_flags_name() {
+async fn tls_version_flags_limit_handshakes() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("ca");
     let bundle = folder.path().join("ca.pem");
     fs::write(&bundle, ca.pem()).unwrap();
-    let shown = ca.issue(folder.path(), "server", &Issue::default());
+    let key_files = ca.issue(folder.path(), "server", &Issue::default());
     let pair = [
-        format!("--cert-file={}", shown.certificate.display()),
-        format!("--key-file={}", shown.key.display()),
+        format!("--cert-file={}", key_files.certificate.display()),
+        format!("--key-file={}", key_files.key.display()),
     ];
+
     for kind in [Kind::Cairn, Kind::Etcd] {
-        for (at, (flag, expected)) in [
+        // Each flag with whether TLS 1.2 and TLS 1.3 are accepted.
+        for (index, (flag, expected)) in [
             ("--tls-min-version=TLS1.2", [true, true]),
             ("--tls-min-version=TLS1.3", [false, true]),
             ("--tls-max-version=TLS1.2", [true, false]),
@@ -140,38 +146,44 @@ async fn versions_of_tls_are_those_that_flags_name() {
             ]
             .concat();
             let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-            let of_kind = folder.path().join(format!("{kind:?}-{at}"));
-            fs::create_dir(&of_kind).unwrap();
-            let _server = Server::start(kind, &of_kind, &flags);
-            let spoken = [
-                speaks(port, &bundle, Version::Tls12).await,
-                speaks(port, &bundle, Version::Tls13).await,
+
+            let kind_folder = folder.path().join(format!("{kind:?}-{index}"));
+            fs::create_dir(&kind_folder).unwrap();
+            let _server = Server::start(kind, &kind_folder, &flags);
+            let accepted = [
+                accepts_tls_version(port, &bundle, Version::Tls12).await,
+                accepts_tls_version(port, &bundle, Version::Tls13).await,
             ];
-            assert_eq!(spoken, expected, "{kind:?} {flag}");
+            assert_eq!(accepted, expected, "{kind:?} {flag}");
         }
     }
 }
 
 /// Two processes can share a port if both set the flag, as in etcd.
 #[test]
-fn a_port_is_shared_when_asked_for() {
+fn reuse_port_lets_servers_share_port() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
         let url = format!("http://127.0.0.1:{}", free_port());
-        let (listen, advertise) = (
-            format!("--listen-client-urls={url}"),
-            format!("--advertise-client-urls={url}"),
-        );
-        let launch = |name: &str, more: &[&str]| {
-            let of_kind = folder.path().join(format!("{kind:?}-{name}"));
-            fs::create_dir(&of_kind).unwrap();
-            let flags = [&[listen.as_str(), advertise.as_str()], more].concat();
-            Server::launch_single(kind, &of_kind.join("data"), of_kind.join("log"), &flags)
+        let listen = format!("--listen-client-urls={url}");
+        let advertise = format!("--advertise-client-urls={url}");
+        let launch = |name: &str, extra_flags: &[&str]| {
+            let kind_folder = folder.path().join(format!("{kind:?}-{name}"));
+            fs::create_dir(&kind_folder).unwrap();
+            let flags = [&[listen.as_str(), advertise.as_str()], extra_flags].concat();
+            Server::launch_single(
+                kind,
+                &kind_folder.join("data"),
+                kind_folder.join("log"),
+                &flags,
+            )
         };
+
         let shared = ["--socket-reuse-port=true"];
         let mut first = launch("first", &shared);
         first.wait_ready();
         launch("second", &shared).wait_ready();
+
         let mut third = launch("third", &[]);
         let began = std::time::Instant::now();
         let status = loop {
@@ -186,23 +198,23 @@ fn a_port_is_shared_when_asked_for() {
 }
 
 /// The number of requests that a fake member received, by path.
-type Asked = Arc<Mutex<BTreeMap<String, usize>>>;
+type RequestCounts = Arc<Mutex<BTreeMap<String, usize>>>;
 
 /// A fake member that accepts streams and sends nothing on them.
-async fn silent_member() -> (String, Asked) {
+async fn silent_member() -> (String, RequestCounts) {
     let listener = TcpListener::bind(("127.0.0.1", free_port())).await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let asked = Asked::default();
-    let noted = Arc::clone(&asked);
+    let counts = RequestCounts::default();
+    let shared_counts = Arc::clone(&counts);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(say_nothing(stream, Arc::clone(&noted)));
+            tokio::spawn(serve_silent_stream(stream, Arc::clone(&shared_counts)));
         }
     });
-    (url, asked)
+    (url, counts)
 }
 
-async fn say_nothing(mut stream: TcpStream, asked: Asked) {
+async fn serve_silent_stream(mut stream: TcpStream, counts: RequestCounts) {
     let mut head = Vec::new();
     let mut chunk = [0; 4096];
     while !head.windows(4).any(|end| end == b"\r\n\r\n") {
@@ -211,14 +223,16 @@ async fn say_nothing(mut stream: TcpStream, asked: Asked) {
             _ => return,
         }
     }
+
     let head = String::from_utf8_lossy(&head).into_owned();
     let path = head.split(' ').nth(1).unwrap_or_default().to_owned();
     if !path.starts_with("/raft/stream/") {
-        let none = b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
-        let _ = stream.write_all(none).await;
+        let not_found = b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+        let _ = stream.write_all(not_found).await;
         return;
     }
-    *asked.lock().entry(path).or_default() += 1;
+
+    *counts.lock().entry(path).or_default() += 1;
     let opened = b"HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.3\r\nX-Min-Cluster-Version: 3.0.0\r\n\
                    Transfer-Encoding: chunked\r\n\r\n";
     let _ = stream.write_all(opened).await;
@@ -229,39 +243,42 @@ async fn say_nothing(mut stream: TcpStream, asked: Asked) {
 /// etcd logs the same message for a timeout below 5 s, but never closes a silent stream: the timeout is set on a dialer
 /// that its streams do not use.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_stream_is_left_after_the_read_timeout() {
+async fn silent_peer_stream_is_reopened_after_read_timeout() {
     let folder = tempfile::tempdir().unwrap();
     let start = |kind, name: &str, timeout: &str| {
-        let of_kind = folder.path().join(name);
-        fs::create_dir(&of_kind).unwrap();
+        let kind_folder = folder.path().join(name);
+        fs::create_dir(&kind_folder).unwrap();
         let flag = format!("--raft-read-timeout={timeout}");
-        Server::start(kind, &of_kind, &[&flag])
+        Server::start(kind, &kind_folder, &[&flag])
     };
     let etcd = start(Kind::Etcd, "etcd", "1s");
-    let mut ours = Vec::new();
-    for (name, timeout, least) in [("short", "1s", 3), ("long", "1h", 1)] {
+
+    let mut members = Vec::new();
+    for (name, timeout, min_opens) in [("short", "1s", 3), ("long", "1h", 1)] {
         let server = start(Kind::Cairn, name, timeout);
-        let (url, asked) = silent_member().await;
+        let (url, counts) = silent_member().await;
         let add = MemberAddRequest {
             peer_ur_ls: vec![url],
             is_learner: true,
         };
         let mut cluster = ClusterClient::new(channel(server.url()));
         cluster.member_add(add).await.unwrap();
-        ours.push((server, asked, least));
+        members.push((server, counts, min_opens));
     }
-    for (_, asked, least) in &ours {
+
+    for (_, counts, min_opens) in &members {
         eventually("streams", async || {
-            let asked = asked.lock().clone();
-            let enough = asked.len() == 2 && asked.values().all(|times| times >= least);
-            enough.then_some(()).ok_or(asked)
+            let counts = counts.lock().clone();
+            let is_enough = counts.len() == 2 && counts.values().all(|times| times >= min_opens);
+            is_enough.then_some(()).ok_or(counts)
         })
         .await;
     }
-    let (_, long, _) = &ours[1];
+
+    let (_, long, _) = &members[1];
     let long = long.lock().clone();
     assert!(long.values().all(|times| *times == 1), "{long:?}");
-    for server in [&etcd, &ours[0].0] {
+    for server in [&etcd, &members[0].0] {
         let warning = "raft-read-timeout increased to minimum value: 5s";
         assert!(server.log().contains(warning));
     }
@@ -269,28 +286,28 @@ async fn a_silent_stream_is_left_after_the_read_timeout() {
 
 /// Sends requests for the member list to a peer port and reads no response. Returns when the member closes the
 /// connection.
-async fn take_nothing(kind: Kind, folder: &Path, timeout: &str) {
-    let of_kind = folder.join(format!("{kind:?}-{timeout}"));
-    fs::create_dir(&of_kind).unwrap();
+async fn request_without_reading(kind: Kind, folder: &Path, timeout: &str) {
+    let kind_folder = folder.join(format!("{kind:?}-{timeout}"));
+    fs::create_dir(&kind_folder).unwrap();
     let port = free_port();
     let flags = [
         format!("--listen-peer-urls=http://127.0.0.1:{port}"),
         format!("--raft-write-timeout={timeout}"),
     ];
-    let _server = Server::start(kind, &of_kind, &[&flags[0], &flags[1]]);
+    let _server = Server::start(kind, &kind_folder, &[&flags[0], &flags[1]]);
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let requests = b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n".repeat(1000);
     while stream.write_all(&requests).await.is_ok() {}
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_does_not_read_is_disconnected_after_the_write_timeout() {
+async fn stalled_peer_is_disconnected_after_write_timeout() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
         tokio::select! {
             biased;
-            () = take_nothing(kind, folder.path(), "5s") => {}
-            () = take_nothing(kind, folder.path(), "1h") => panic!("{kind:?} left too soon"),
+            () = request_without_reading(kind, folder.path(), "5s") => {}
+            () = request_without_reading(kind, folder.path(), "1h") => panic!("{kind:?} left too soon"),
             () = tokio::time::sleep(LIMIT) => panic!("{kind:?} does not leave"),
         }
     }
@@ -298,12 +315,12 @@ async fn a_peer_that_does_not_read_is_disconnected_after_the_write_timeout() {
 
 /// Also when it was the server that closed the last connections.
 #[test]
-fn a_port_is_free_for_the_next_start() {
+fn port_can_be_rebound_after_stop() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let of_kind = folder.path().join(format!("{kind:?}"));
-        fs::create_dir(&of_kind).unwrap();
-        let mut server = Server::start(kind, &of_kind, &["--socket-reuse-address=true"]);
+        let kind_folder = folder.path().join(format!("{kind:?}"));
+        fs::create_dir(&kind_folder).unwrap();
+        let mut server = Server::start(kind, &kind_folder, &["--socket-reuse-address=true"]);
         let port = server.url().rsplit_once(':').unwrap().1.parse().unwrap();
         assert_eq!(page(port, "/version").unwrap().0, 200);
         server.stop();
@@ -312,13 +329,13 @@ fn a_port_is_free_for_the_next_start() {
 }
 
 /// Whether `etcdctl` can write with a certificate.
-fn may_put(url: &str, ca: &Path, shown: &KeyFiles) -> bool {
+fn can_put(url: &str, ca: &Path, key_files: &KeyFiles) -> bool {
     let output = Command::new(tool("etcdctl"))
         .env_clear()
         .arg(format!("--endpoints={url}"))
         .arg(format!("--cacert={}", ca.display()))
-        .arg(format!("--cert={}", shown.certificate.display()))
-        .arg(format!("--key={}", shown.key.display()))
+        .arg(format!("--cert={}", key_files.certificate.display()))
+        .arg(format!("--key={}", key_files.key.display()))
         .args([
             "--command-timeout=10s",
             "--dial-timeout=5s",
@@ -332,7 +349,7 @@ fn may_put(url: &str, ca: &Path, shown: &KeyFiles) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_config_file_says_which_names_clients_may_have() {
+async fn allowed_cn_in_config_file_limits_clients() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("ca");
     let bundle = folder.path().join("ca.pem");
@@ -344,15 +361,15 @@ async fn a_config_file_says_which_names_clients_may_have() {
         };
         ca.issue(folder.path(), name, &issue)
     };
-    let (server, good, other, bad) = (
-        issue("server"),
-        issue("good"),
-        issue("other"),
-        issue("stranger"),
-    );
+    let server = issue("server");
+    let good = issue("good");
+    let other = issue("other");
+    let bad = issue("stranger");
+
     for kind in [Kind::Cairn, Kind::Etcd] {
         let name = format!("{kind:?}");
-        let (client, peer) = (free_port(), free_port());
+        let client = free_port();
+        let peer = free_port();
         let url = format!("https://127.0.0.1:{client}");
         let peer = format!("http://127.0.0.1:{peer}");
         let config = serde_json::json!({
@@ -372,40 +389,41 @@ async fn a_config_file_says_which_names_clients_may_have() {
                 "allowed-cn": ["server", "good", "other"],
             },
         });
+
         let file = folder.path().join(format!("{name}.yaml"));
         fs::write(&file, config.to_string()).unwrap();
         let log = folder.path().join(format!("{name}.log"));
         let flag = format!("--config-file={}", file.display());
-        let mut process = Process::of(Command::new(program(kind)), &log, &[flag], &[]);
+        let mut process = Process::spawn(Command::new(program(kind)), &log, &[flag], &[]);
         process.wait_for("ready to serve client requests");
-        for (shown, expected) in [(&good, true), (&other, true), (&bad, false)] {
-            assert_eq!(may_put(&url, &bundle, shown), expected, "{kind:?}");
+        for (key_files, expected) in [(&good, true), (&other, true), (&bad, false)] {
+            assert_eq!(can_put(&url, &bundle, key_files), expected, "{kind:?}");
         }
     }
 }
 
 /// TLS also works if only the HTTP listener uses it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn http_may_be_secured_alone() {
+async fn http_listener_can_use_tls_alone() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("ca");
     let bundle = folder.path().join("ca.pem");
     fs::write(&bundle, ca.pem()).unwrap();
-    let shown = ca.issue(folder.path(), "server", &Issue::default());
+    let key_files = ca.issue(folder.path(), "server", &Issue::default());
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let of_kind = folder.path().join(format!("{kind:?}"));
-        fs::create_dir(&of_kind).unwrap();
+        let kind_folder = folder.path().join(format!("{kind:?}"));
+        fs::create_dir(&kind_folder).unwrap();
         let port = free_port();
         let flags = [
-            format!("--cert-file={}", shown.certificate.display()),
-            format!("--key-file={}", shown.key.display()),
+            format!("--cert-file={}", key_files.certificate.display()),
+            format!("--key-file={}", key_files.key.display()),
             format!("--listen-client-http-urls=https://127.0.0.1:{port}"),
         ];
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-        let server = Server::start(kind, &of_kind, &flags);
+        let server = Server::start(kind, &kind_folder, &flags);
         eventually("secured HTTP", async || {
-            let spoken = speaks(port, &bundle, Version::Tls13).await;
-            spoken.then_some(()).ok_or_else(|| server.log())
+            let accepted = accepts_tls_version(port, &bundle, Version::Tls13).await;
+            accepted.then_some(()).ok_or_else(|| server.log())
         })
         .await;
     }
@@ -413,16 +431,16 @@ async fn http_may_be_secured_alone() {
 
 /// Clients can connect over unix sockets, with each URL syntax.
 #[test]
-fn sockets_may_be_files() {
+fn clients_connect_over_unix_sockets() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
         for (name, scheme) in [("short", "unix:"), ("long", "unix://")] {
-            let of_kind = folder.path().join(format!("{kind:?}-{name}"));
-            fs::create_dir(&of_kind).unwrap();
-            let path = of_kind.join("socket");
+            let kind_folder = folder.path().join(format!("{kind:?}-{name}"));
+            fs::create_dir(&kind_folder).unwrap();
+            let path = kind_folder.join("socket");
             let listen = format!("--listen-client-urls={scheme}{}", path.display());
             let advertise = format!("--advertise-client-urls={scheme}{}", path.display());
-            let _server = Server::start(kind, &of_kind, &[&listen, &advertise]);
+            let _server = Server::start(kind, &kind_folder, &[&listen, &advertise]);
             let output = Command::new(tool("etcdctl"))
                 .env_clear()
                 .arg(format!("--endpoints=unix://{}", path.display()))
@@ -437,11 +455,12 @@ fn sockets_may_be_files() {
 
 /// A member that listens on all addresses and has `localhost` in its URLs advertises the machine's address instead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_listens_everywhere_tells_an_address() {
+async fn wildcard_listener_advertises_machine_address() {
     let folder = tempfile::tempdir().unwrap();
     let mut results = Vec::new();
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let (client, peer) = (free_port().to_string(), free_port().to_string());
+        let client = free_port().to_string();
+        let peer = free_port().to_string();
         let data = folder.path().join(format!("{kind:?}"));
         let flags = [
             "--name=m".to_owned(),
@@ -451,8 +470,9 @@ async fn a_member_that_listens_everywhere_tells_an_address() {
             format!("--listen-peer-urls=http://0.0.0.0:{peer}"),
         ];
         let log = folder.path().join(format!("{kind:?}.log"));
-        let mut process = Process::of(Command::new(program(kind)), &log, &flags, &[]);
+        let mut process = Process::spawn(Command::new(program(kind)), &log, &flags, &[]);
         process.wait_for("ready to serve client requests");
+
         let url = format!("http://127.0.0.1:{client}");
         let mut cluster = ClusterClient::new(channel(&url));
         let members = eventually("members", async || {
@@ -462,19 +482,24 @@ async fn a_member_that_listens_everywhere_tells_an_address() {
         let urls = [member.client_ur_ls, member.peer_ur_ls].concat().join(" ");
         results.push(urls.replace(&client, "CLIENT").replace(&peer, "PEER"));
     }
+
     assert_eq!(results[0], results[1]);
     // The machine has such an address only if it has a default route.
     let routes = fs::read_to_string("/proc/net/route").unwrap();
-    let way = routes.lines().any(|line| {
+    let has_default_route = routes.lines().any(|line| {
         let mut fields = line.split_whitespace().skip(1);
         fields.next() == Some("00000000")
     });
-    assert_eq!(!results[0].contains("localhost"), way, "{results:?}");
+    assert_eq!(
+        !results[0].contains("localhost"),
+        has_default_route,
+        "{results:?}"
+    );
 }
 
 /// Right after a start, no member has been connected long enough, so the strict check rejects new members.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_may_be_added_at_any_time_when_rules_are_not_strict() {
+async fn member_add_succeeds_without_strict_reconfig_check() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
         let flags = vec!["--strict-reconfig-check=false".to_owned()];
@@ -493,7 +518,7 @@ async fn members_may_be_added_at_any_time_when_rules_are_not_strict() {
 
 /// Many config files start as a copy of this sample.
 #[test]
-fn etcds_sample_of_a_config_file_starts_a_server() {
+fn etcd_sample_config_file_starts_server() {
     let folder = tempfile::tempdir().unwrap();
     let sample = fs::read_to_string(etcd_file("etcd.conf.yml.sample")).unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
@@ -511,17 +536,18 @@ fn etcds_sample_of_a_config_file_starts_a_server() {
             )
             .replace("localhost:2379", &format!("localhost:{}", free_port()))
             .replace("localhost:2380", &peer);
+
         let file = folder.path().join(format!("{kind:?}.yaml"));
         fs::write(&file, text).unwrap();
         let log = folder.path().join(format!("{kind:?}.log"));
         let flag = format!("--config-file={}", file.display());
-        let mut process = Process::of(Command::new(program(kind)), &log, &[flag], &[]);
+        let mut process = Process::spawn(Command::new(program(kind)), &log, &[flag], &[]);
         process.wait_for("ready to serve client requests");
     }
 }
 
 /// Flags for a separate data directory and free ports.
-fn own(data: &Path) -> [String; 4] {
+fn base_flags(data: &Path) -> [String; 4] {
     let url = format!("http://127.0.0.1:{}", free_port());
     [
         format!("--data-dir={}", data.display()),
@@ -533,10 +559,10 @@ fn own(data: &Path) -> [String; 4] {
 
 /// An empty setting in a config file has its default value.
 #[test]
-fn a_config_file_may_leave_settings_empty() {
+fn empty_settings_in_config_file_use_defaults() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let mut lines = own(&folder.path().join(format!("{kind:?}"))).to_vec();
+        let mut lines = base_flags(&folder.path().join(format!("{kind:?}"))).to_vec();
         for line in &mut lines {
             *line = line.trim_start_matches('-').replacen('=', ": ", 1);
         }
@@ -546,23 +572,23 @@ fn a_config_file_may_leave_settings_empty() {
         fs::write(&file, format!("{}\n{empty}", lines.join("\n"))).unwrap();
         let log = folder.path().join(format!("{kind:?}.log"));
         let flag = format!("--config-file={}", file.display());
-        let mut process = Process::of(Command::new(program(kind)), &log, &[flag], &[]);
+        let mut process = Process::spawn(Command::new(program(kind)), &log, &[flag], &[]);
         process.wait_for("ready to serve client requests");
     }
 }
 
 /// Distributions run etcd as a systemd unit of type `notify`, which is stopped unless the server reports readiness.
 #[test]
-fn systemd_is_notified_when_a_server_serves() {
+fn systemd_is_notified_when_ready() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
         let path = folder.path().join(format!("{kind:?}.notify"));
         let socket = UnixDatagram::bind(&path).unwrap();
         socket.set_read_timeout(Some(LIMIT)).unwrap();
-        let flags = own(&folder.path().join(format!("{kind:?}")));
+        let flags = base_flags(&folder.path().join(format!("{kind:?}")));
         let env = [("NOTIFY_SOCKET", path.to_str().unwrap())];
         let log = folder.path().join(format!("{kind:?}.log"));
-        let process = Process::of(Command::new(program(kind)), &log, &flags, &env);
+        let process = Process::spawn(Command::new(program(kind)), &log, &flags, &env);
         let mut datagram = [0; 64];
         let n = socket.recv(&mut datagram).unwrap();
         assert_eq!(&datagram[..n], b"READY=1", "{kind:?}");
@@ -582,10 +608,11 @@ fn recognized_and_unknown_variables_are_logged() {
         ("ETCD_PORT_2379_TCP", "tcp://10.0.0.1:2379"),
     ];
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let flags = own(&folder.path().join(format!("{kind:?}")));
+        let flags = base_flags(&folder.path().join(format!("{kind:?}")));
         let log = folder.path().join(format!("{kind:?}.log"));
-        let mut process = Process::of(Command::new(program(kind)), &log, &flags, &env);
+        let mut process = Process::spawn(Command::new(program(kind)), &log, &flags, &env);
         process.wait_for("ready to serve client requests");
+
         let log = process.log();
         for (name, value) in env {
             let is_logged = |line: &str| match name {
@@ -603,7 +630,7 @@ fn recognized_and_unknown_variables_are_logged() {
 }
 
 /// Peer URLs as users write them. The first list is accepted, and member IDs are derived from its URLs.
-const TAKEN: [&str; 8] = [
+const VALID_URLS: [&str; 8] = [
     "http://x:80",
     "HTTP://X:80",
     "http://127.1:80",
@@ -613,7 +640,7 @@ const TAKEN: [&str; 8] = [
     "http://x:80?a=b#c",
     "unix://x:1",
 ];
-const REFUSED: [&str; 9] = [
+const INVALID_URLS: [&str; 9] = [
     "http://x",
     "http://x:80/",
     "http://[fe80::1%lo]:2380",
@@ -626,23 +653,24 @@ const REFUSED: [&str; 9] = [
 ];
 
 #[test]
-fn urls_are_read_as_in_etcd() {
+fn url_parsing_matches_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let start = |kind: Kind, url: &str| {
         let data = folder.path().join(format!("{kind:?}"));
         let _ = fs::remove_dir_all(&data);
-        let mut flags = own(&data).to_vec();
+        let mut flags = base_flags(&data).to_vec();
         flags.push(format!("--initial-advertise-peer-urls={url}"));
         flags.push(format!("--initial-cluster=default={url}"));
-        Process::of(
+        Process::spawn(
             Command::new(program(kind)),
             &folder.path().join("log"),
             &flags,
             &[],
         )
     };
-    for url in TAKEN {
-        let [ours, etcds] = [Kind::Cairn, Kind::Etcd].map(|kind| {
+
+    for url in VALID_URLS {
+        let [cairn, etcd] = [Kind::Cairn, Kind::Etcd].map(|kind| {
             let mut process = start(kind, url);
             process.wait_for("now serving peer/client/metrics");
             let log = process.log();
@@ -652,31 +680,33 @@ fn urls_are_read_as_in_etcd() {
             let line: serde_json::Value = serde_json::from_str(line.unwrap()).unwrap();
             ["local-member-id", "initial-advertise-peer-urls"].map(|name| line[name].clone())
         });
-        assert_eq!(ours, etcds, "{url}");
+        assert_eq!(cairn, etcd, "{url}");
     }
-    for url in REFUSED {
-        let [ours, etcds] = [Kind::Cairn, Kind::Etcd].map(|kind| {
+
+    for url in INVALID_URLS {
+        let [cairn, etcd] = [Kind::Cairn, Kind::Etcd].map(|kind| {
             let mut process = start(kind, url);
             let code = process.wait_end().code();
             let log = process.log();
             let line = log.lines().find(|line| line.contains("invalid value"));
             (code, line.unwrap_or(&log).to_owned())
         });
-        assert_eq!(ours.0, etcds.0, "{url}");
-        assert!(ours.1.contains(&etcds.1), "{ours:?} {etcds:?}");
+        assert_eq!(cairn.0, etcd.0, "{url}");
+        assert!(cairn.1.contains(&etcd.1), "{cairn:?} {etcd:?}");
     }
 }
 
 /// The list comes from etcd 3.6 itself.
 #[test]
-fn all_experimental_flags_of_etcd_3_6_are_accepted_with_a_warning() {
-    let help = Command::new(program(Kind::Etcd36)).arg("--help").output();
-    let help = help.unwrap();
+fn experimental_flags_of_etcd_3_6_only_warn() {
+    let help = Command::new(program(Kind::Etcd36))
+        .arg("--help")
+        .output()
+        .unwrap();
     let help = String::from_utf8([help.stdout, help.stderr].concat()).unwrap();
-    let names = help
+    let names: Vec<&str> = help
         .lines()
-        .filter_map(|line| line.split_whitespace().next());
-    let names: Vec<&str> = names
+        .filter_map(|line| line.split_whitespace().next())
         .filter(|name| name.starts_with("--experimental-"))
         .collect();
     assert!(names.len() > 20, "{names:?}");
@@ -687,9 +717,12 @@ fn all_experimental_flags_of_etcd_3_6_are_accepted_with_a_warning() {
         "mlock" | "tracing" => "false",
         _ => "1",
     };
-    let flags = names.iter().map(|name| format!("{name}={}", value(name)));
-    let flags: Vec<String> = flags.collect();
+    let flags: Vec<String> = names
+        .iter()
+        .map(|name| format!("{name}={}", value(name)))
+        .collect();
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+
     let folder = tempfile::tempdir().unwrap();
     Server::start(Kind::Etcd36, folder.path(), &flags).stop();
     let log = Server::start(Kind::Cairn, folder.path(), &flags).log();

@@ -25,6 +25,15 @@ const READY: &str = "ready to serve client requests";
 const WAITING: &str = "waiting for the bootstrap record";
 const CLUSTER: &str = "2f1a-cluster";
 
+/// The exit codes that the operator acts on.
+const DATA_LOST: i32 = 64;
+const FOREIGN_DATA: i32 = 65;
+const MEMBER_REMOVED: i32 = 66;
+const NOT_SUPPORTED: i32 = 67;
+const DATA_DAMAGED: i32 = 68;
+const NOT_FORCED: i32 = 69;
+const DISK_FAILED: i32 = 70;
+
 /// One member in its pod.
 struct Pod {
     folder: tempfile::TempDir,
@@ -75,7 +84,7 @@ impl Pod {
     }
 
     /// Uses `disk` as the pod's volume.
-    fn put_on(&self, disk: &Path) {
+    fn use_volume(&self, disk: &Path) {
         std::os::unix::fs::symlink(disk, self.path("disk")).unwrap();
     }
 
@@ -94,9 +103,9 @@ impl Pod {
 
     /// Mounts a record atomically, as the kubelet does.
     fn mount(&self, record: &str) {
-        let beside = self.path("record/beside");
-        fs::write(&beside, record).unwrap();
-        fs::rename(beside, self.path("record/record.json")).unwrap();
+        let temporary = self.path("record/beside");
+        fs::write(&temporary, record).unwrap();
+        fs::rename(temporary, self.path("record/record.json")).unwrap();
     }
 
     fn unmount(&self) {
@@ -113,7 +122,8 @@ impl Pod {
     fn start(&self) -> Process {
         fs::create_dir_all(self.path("disk")).unwrap();
         fs::write(self.path("termination"), "").unwrap();
-        let (client, peer) = (self.url(), self.peer_url());
+        let client = self.url();
+        let peer = self.peer_url();
         let arguments = [
             format!("--name={}", self.name),
             format!("--data-dir={}", self.data().display()),
@@ -127,8 +137,10 @@ impl Pod {
                 self.path("termination").display()
             ),
         ];
+
         let path = |name| self.path(name).display().to_string();
-        let (record, marks) = (path("record/record.json"), path("marks"));
+        let record = path("record/record.json");
+        let marks = path("marks");
         let env = [
             ("CAIRN_BOOTSTRAP_RECORD", record.as_str()),
             ("CAIRN_BOOTSTRAP_MARKS", marks.as_str()),
@@ -157,10 +169,10 @@ impl Pod {
     }
 
     /// Asserts that the member waits: it is alive, is not ready, and changes nothing on its disk.
-    fn assert_waits(&self, process: &mut Process, why: &str) {
+    fn assert_waits(&self, process: &mut Process, reason: &str) {
         let before = contents(&self.path("disk"));
-        process.wait_for(why);
-        wait_for_page(self.metrics, "/readyz", 503, why);
+        process.wait_for(reason);
+        wait_for_page(self.metrics, "/readyz", 503, reason);
         assert_eq!(
             page(self.metrics, "/livez"),
             Some((200, "ok\n".to_owned())),
@@ -186,18 +198,18 @@ impl Pod {
         let log = process.log();
         assert_eq!(status.code(), Some(code), "{log}");
         assert!(log.contains(expected_text), "{log}");
-        let word = self.termination();
-        assert_eq!(word["reason"], reason, "{word}");
-        assert_eq!(word["exitCode"], code, "{word}");
-        let message = word["message"].as_str().unwrap();
-        assert!(message.contains(expected_text), "{word}");
+        let termination = self.termination();
+        assert_eq!(termination["reason"], reason, "{termination}");
+        assert_eq!(termination["exitCode"], code, "{termination}");
+        let message = termination["message"].as_str().unwrap();
+        assert!(message.contains(expected_text), "{termination}");
         assert_eq!(before, contents(&self.path("disk")));
     }
 
     /// The termination message that the member left for the operator.
     fn termination(&self) -> Value {
-        let word = fs::read_to_string(self.path("termination")).unwrap();
-        serde_json::from_str(&word).unwrap()
+        let termination = fs::read_to_string(self.path("termination")).unwrap();
+        serde_json::from_str(&termination).unwrap()
     }
 
     fn identity(&self) -> Value {
@@ -207,11 +219,12 @@ impl Pod {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_disk_waits_for_a_record_of_its_own_and_begins_once() {
+async fn empty_disk_waits_for_own_record_and_bootstraps_once() {
     let pod = Pod::new("db-1");
     let mut process = pod.start();
     process.wait_for(WAITING);
     pod.assert_waits(&mut process, "there is no record yet");
+
     // Termination signals are handled while the member waits.
     for signal in ["TERM", "INT"] {
         process.signal(signal);
@@ -229,10 +242,11 @@ async fn an_empty_disk_waits_for_a_record_of_its_own_and_begins_once() {
         pod.mount(&record.to_string());
         pod.assert_waits(&mut process, "the record is for another pod");
     }
-    let mut stranger = pod.record("r3", "new", Some(pod.uid), &cluster);
-    stranger["member"] = json!("db-2");
-    pod.mount(&stranger.to_string());
+    let mut for_other_member = pod.record("r3", "new", Some(pod.uid), &cluster);
+    for_other_member["member"] = json!("db-2");
+    pod.mount(&for_other_member.to_string());
     pod.assert_waits(&mut process, "the record is for member db-2");
+
     // Records that cannot be parsed or acted on.
     pod.mount("{\"recordID\":");
     pod.assert_waits(&mut process, "the record cannot be read");
@@ -251,6 +265,7 @@ async fn an_empty_disk_waits_for_a_record_of_its_own_and_begins_once() {
     process.wait_for(READY);
     wait_for_page(pod.metrics, "/readyz", 200, "ok");
     put(&pod.url(), "k", "v").await;
+
     let id = status(&pod.url()).await.header.unwrap().cluster_id;
     let identity = pod.identity();
     assert_eq!(identity["clusterID"], format!("{id:x}"));
@@ -262,19 +277,20 @@ async fn an_empty_disk_waits_for_a_record_of_its_own_and_begins_once() {
 
     // The data is deleted by hand while the pod exists: everything, or everything except the identity file.
     fs::remove_dir_all(pod.data().join("member")).unwrap();
-    pod.assert_refuses(64, "DataLost", "this member's data are gone");
+    pod.assert_refuses(DATA_LOST, "DataLost", "this member's data are gone");
     fs::remove_dir_all(pod.data()).unwrap();
-    pod.assert_refuses(64, "DataLost", "the record says 'done'");
+    pod.assert_refuses(DATA_LOST, "DataLost", "the record says 'done'");
     assert!(!pod.data().exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_run_without_a_record_and_with_any_but_hold() {
+async fn member_with_data_starts_unless_held() {
     let mut pod = Pod::new("db-1");
     pod.mount_new("r1");
     let mut process = pod.serve();
     put(&pod.url(), "k", "v").await;
     let id = status(&pod.url()).await.header.unwrap().cluster_id;
+
     // A power cycle while the operator is down: another pod, no ConfigMap, no marks.
     process.kill();
     pod.unmount();
@@ -288,6 +304,7 @@ async fn data_run_without_a_record_and_with_any_but_hold() {
         Some("no record at all".to_owned()),
         Some("x".repeat(70 << 10)),
     ];
+
     for record in records {
         if let Some(record) = &record {
             pod.mount(record);
@@ -315,7 +332,7 @@ async fn data_run_without_a_record_and_with_any_but_hold() {
 
     // An unsupported action is refused before anything changes.
     pod.mount(&pod.record("r6", "restore", Some("pod-2"), &[]).to_string());
-    pod.assert_refuses(67, "NotSupported", "restore");
+    pod.assert_refuses(NOT_SUPPORTED, "NotSupported", "restore");
 
     // A member with data starts even without a folder for the marks.
     pod.mount_new("r7");
@@ -325,7 +342,7 @@ async fn data_run_without_a_record_and_with_any_but_hold() {
 }
 
 #[test]
-fn limits_that_an_earlier_release_accepted_do_not_stop_a_member() {
+fn limits_of_earlier_release_still_load() {
     let mut pod = Pod::new("db-0");
     let file = pod.path("limits.json");
     fs::write(&file, r#"{"prefixes": [{"prefix": "/events/*"}]}"#).unwrap();
@@ -337,11 +354,11 @@ fn limits_that_an_earlier_release_accepted_do_not_stop_a_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_disk_that_should_hold_data_is_said_at_once() {
+async fn empty_disk_with_run_record_reports_data_loss() {
     let pod = Pod::new("db-1");
     for uid in [None, Some("pod-1"), Some("pod-0")] {
         pod.mount(&pod.record("r1", "run", uid, &[]).to_string());
-        pod.assert_refuses(64, "DataLost", "the record says 'run'");
+        pod.assert_refuses(DATA_LOST, "DataLost", "the record says 'run'");
     }
     assert!(!pod.data().exists());
     // An unreadable folder does not count as empty, so no data loss is reported.
@@ -353,7 +370,7 @@ async fn an_empty_disk_that_should_hold_data_is_said_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_place_for_the_mark_nothing_begins() {
+async fn bootstrap_fails_without_marks_folder() {
     let pod = Pod::new("db-1");
     pod.mount_new("r1");
     fs::remove_dir_all(pod.path("marks")).unwrap();
@@ -368,24 +385,26 @@ async fn without_a_place_for_the_mark_nothing_begins() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn foreign_data_are_refused_and_named() {
+async fn foreign_data_is_refused_with_its_owner() {
     let mut pod = Pod::new("db-1");
     pod.mount_new("r1");
     let mut process = pod.serve();
     let id = status(&pod.url()).await.header.unwrap().cluster_id;
     process.kill();
-    let whose = format!("member db-1 of the cluster with UID {CLUSTER} (cluster ID {id:x})");
+
+    let owner = format!("member db-1 of the cluster with UID {CLUSTER} (cluster ID {id:x})");
     pod.name = "db-2";
-    pod.assert_refuses(65, "ForeignData", &whose);
+    pod.assert_refuses(FOREIGN_DATA, "ForeignData", &owner);
     pod.mount(&pod.record("r2", "run", None, &[]).to_string());
-    pod.assert_refuses(65, "ForeignData", &whose);
+    pod.assert_refuses(FOREIGN_DATA, "ForeignData", &owner);
     pod.name = "db-1";
     pod.cluster = "another-cluster";
-    pod.assert_refuses(65, "ForeignData", &whose);
+    pod.assert_refuses(FOREIGN_DATA, "ForeignData", &owner);
     pod.cluster = CLUSTER;
+
     let identity = pod.data().join("cairn-identity.json");
     fs::remove_file(&identity).unwrap();
-    pod.assert_refuses(65, "ForeignData", "data without an identity file");
+    pod.assert_refuses(FOREIGN_DATA, "ForeignData", "data without an identity file");
     // A damaged identity file does not prove that the data is foreign.
     fs::write(&identity, "{").unwrap();
     let mut process = pod.start();
@@ -395,7 +414,7 @@ async fn foreign_data_are_refused_and_named() {
 
 /// Restarts do not help, so the member reports the damage and the operator replaces it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_data_have_their_own_exit_code() {
+async fn damaged_data_has_own_exit_code() {
     let pod = Pod::new("db-1");
     pod.mount_new("r1");
     let mut process = pod.serve();
@@ -403,6 +422,7 @@ async fn damaged_data_have_their_own_exit_code() {
         put(&pod.url(), key, "a-value-to-find").await;
     }
     process.kill();
+
     let folder = fs::read_dir(pod.data().join("member/wal")).unwrap();
     let mut segments = folder.map(|entry| entry.unwrap().path());
     let segment = segments
@@ -410,19 +430,25 @@ async fn damaged_data_have_their_own_exit_code() {
         .unwrap();
     let mut log = fs::read(&segment).unwrap();
     let value = b"a-value-to-find";
-    let at = log.windows(value.len()).position(|bytes| bytes == value);
-    log[at.unwrap()] ^= 1;
+    let offset = log.windows(value.len()).position(|bytes| bytes == value);
+    log[offset.unwrap()] ^= 1;
     fs::write(&segment, log).unwrap();
+
     let mut process = pod.start();
-    assert_eq!(process.wait_end().code(), Some(68), "{}", process.log());
-    let word = pod.termination();
-    assert_eq!(word["reason"], "DataDamaged", "{word}");
-    let message = word["message"].as_str().unwrap();
-    assert!(message.contains("is damaged at byte"), "{word}");
+    assert_eq!(
+        process.wait_end().code(),
+        Some(DATA_DAMAGED),
+        "{}",
+        process.log()
+    );
+    let termination = pod.termination();
+    assert_eq!(termination["reason"], "DataDamaged", "{termination}");
+    let message = termination["message"].as_str().unwrap();
+    assert!(message.contains("is damaged at byte"), "{termination}");
 }
 
 /// Adds a learner to the cluster behind `url`.
-async fn add(url: &str, peer: &str) -> MemberAddResponse {
+async fn add_learner(url: &str, peer: &str) -> MemberAddResponse {
     let request = MemberAddRequest {
         peer_ur_ls: vec![peer.to_owned()],
         is_learner: true,
@@ -433,13 +459,14 @@ async fn add(url: &str, peer: &str) -> MemberAddResponse {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_joins_by_its_record_and_ends_when_it_is_removed() {
+async fn member_joins_by_record_and_exits_on_removal() {
     let folder = tempfile::tempdir().unwrap();
     let seed = Member::new(Kind::Cairn, "seed");
     let pod = Pod::new("db-2");
     let cluster = [seed.pair(), pod.pair()];
     let record = pod.record("r1", "join", Some(pod.uid), &cluster);
     pod.mount(&record.to_string());
+
     // No member is reachable yet, so it retries.
     let mut process = pod.start();
     process.wait_for("no member of the cluster to join responds yet; retrying");
@@ -447,50 +474,68 @@ async fn a_member_joins_by_its_record_and_ends_when_it_is_removed() {
     assert_eq!(page(pod.metrics, "/livez").unwrap().0, 200);
     assert!(!pod.data().join("member").exists());
     process.kill();
+
     let mut first = seed.launch(folder.path(), &[&seed], "new");
     first.wait_ready();
     put(first.url(), "k", "v").await;
-    let id = add(first.url(), &pod.peer_url()).await.member.unwrap().id;
+    let id = add_learner(first.url(), &pod.peer_url())
+        .await
+        .member
+        .unwrap()
+        .id;
     let mut process = pod.serve();
     assert_eq!(get(&pod.url(), "k", true).await.as_deref(), Some("v"));
     assert!(pod.path("marks/r1").exists());
+
     // It restarts without a record, and with the same record.
     process.kill();
     let mut process = pod.serve();
     process.kill();
+
     // A learner cannot force a new cluster. It reports that, and stays a learner.
     let force = pod.record("r2", "force-new", None, &[]);
     pod.mount(&force.to_string());
     let mut process = pod.start();
-    assert_eq!(process.wait_end().code(), Some(69), "{}", process.log());
-    let word = pod.termination();
-    assert_eq!(word["reason"], "NotForced", "{word}");
+    assert_eq!(
+        process.wait_end().code(),
+        Some(NOT_FORCED),
+        "{}",
+        process.log()
+    );
+    let termination = pod.termination();
+    assert_eq!(termination["reason"], "NotForced", "{termination}");
     assert!(pod.identity()["forcing"].is_null());
     pod.unmount();
     let mut process = pod.serve();
-    let own = status(&pod.url()).await.header.unwrap().member_id;
-    assert_eq!(own, id);
+    let member_id = status(&pod.url()).await.header.unwrap().member_id;
+    assert_eq!(member_id, id);
 
     let mut client = ClusterClient::new(channel(first.url()));
     let remove = MemberRemoveRequest { id };
     eventually("remove", async || client.member_remove(remove).await).await;
     let ended = process.wait_end();
-    assert_eq!(ended.code(), Some(66), "{}", process.log());
+    assert_eq!(ended.code(), Some(MEMBER_REMOVED), "{}", process.log());
     for _ in 0..2 {
-        let word = pod.termination();
-        assert_eq!(word["reason"], "MemberRemoved", "{word}");
+        let termination = pod.termination();
+        assert_eq!(termination["reason"], "MemberRemoved", "{termination}");
         let mut process = pod.start();
-        assert_eq!(process.wait_end().code(), Some(66), "{}", process.log());
+        assert_eq!(
+            process.wait_end().code(),
+            Some(MEMBER_REMOVED),
+            "{}",
+            process.log()
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_goes_on_alone_once_when_its_record_says_so() {
+async fn force_new_record_takes_effect_once() {
     let mut pod = Pod::new("db-1");
     pod.mount_new("r1");
     let mut process = pod.serve();
     put(&pod.url(), "k", "v").await;
     let id = status(&pod.url()).await.header.unwrap().cluster_id;
+
     // Add a voter that never starts, so that the quorum is lost.
     let request = MemberAddRequest {
         peer_ur_ls: vec![format!("http://127.0.0.1:{}", free_port())],
@@ -515,6 +560,7 @@ async fn a_member_goes_on_alone_once_when_its_record_says_so() {
     assert!(pod.identity()["forcing"].is_null());
     put(&pod.url(), "k", "later").await;
     process.kill();
+
     // The same record has no further effect, in this pod or in the next one.
     for uid in ["pod-2", "pod-3"] {
         pod.replace(uid);
@@ -524,9 +570,10 @@ async fn a_member_goes_on_alone_once_when_its_record_says_so() {
         assert_eq!(get(&pod.url(), "k", true).await.as_deref(), Some("later"));
         process.kill();
     }
+
     // A member without data cannot force a new cluster.
     fs::remove_dir_all(pod.data().join("member")).unwrap();
-    pod.assert_refuses(64, "DataLost", "the record says 'force-new'");
+    pod.assert_refuses(DATA_LOST, "DataLost", "the record says 'force-new'");
 }
 
 /// Creates what a crash leaves: the identity file, and a log that holds only its metadata.
@@ -552,13 +599,14 @@ fn leave_an_empty_log(pod: &Pod, join: bool, cluster: &[String], metadata: Metad
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crash_before_the_first_entry_goes_on_without_a_record() {
+async fn crash_before_first_entry_recovers_without_record() {
     // A bootstrapping member. The same flags give the same IDs, so a first start reveals them.
     let mut pod = Pod::new("db-1");
     pod.mount_new("r1");
     let mut process = pod.serve();
     let header = status(&pod.url()).await.header.unwrap();
     process.kill();
+
     fs::remove_dir_all(pod.path("disk")).unwrap();
     pod.unmount();
     pod.replace("pod-2");
@@ -567,6 +615,7 @@ async fn a_crash_before_the_first_entry_goes_on_without_a_record() {
         cluster_id: header.cluster_id,
     };
     leave_an_empty_log(&pod, false, &[pod.pair()], metadata);
+
     let process = pod.serve();
     put(&pod.url(), "k", "v").await;
     let now = status(&pod.url()).await.header.unwrap();
@@ -575,7 +624,7 @@ async fn a_crash_before_the_first_entry_goes_on_without_a_record() {
 
     // A joining member.
     let joining = Pod::new("db-2");
-    let added = add(&pod.url(), &joining.peer_url()).await;
+    let added = add_learner(&pod.url(), &joining.peer_url()).await;
     let metadata = Metadata {
         node_id: added.member.unwrap().id,
         cluster_id: header.cluster_id,
@@ -593,13 +642,14 @@ async fn a_crash_before_the_first_entry_goes_on_without_a_record() {
 
 /// The operator can have the volume remounted, which a container restart does not do.
 #[tokio::test]
-async fn a_failing_disk_is_distinguished_from_damage() {
+async fn failing_disk_has_own_exit_code() {
     let disk = PowerFs::new(1);
     let pod = Pod::new("db-1");
-    pod.put_on(disk.path());
+    pod.use_volume(disk.path());
     pod.mount_new("r1");
     let mut process = pod.serve();
     put(&pod.url(), "k", "v").await;
+
     disk.cut();
     // The member serves reads until its next write.
     let mut writer = KvClient::new(channel(&pod.url()));
@@ -608,10 +658,16 @@ async fn a_failing_disk_is_distinguished_from_damage() {
         ..PutRequest::default()
     };
     writer.put(write).await.unwrap_err();
+
     for _ in 0..2 {
-        assert_eq!(process.wait_end().code(), Some(70), "{}", process.log());
-        let word = pod.termination();
-        assert_eq!(word["reason"], "DiskFailed", "{word}");
+        assert_eq!(
+            process.wait_end().code(),
+            Some(DISK_FAILED),
+            "{}",
+            process.log()
+        );
+        let termination = pod.termination();
+        assert_eq!(termination["reason"], "DiskFailed", "{termination}");
         assert!(process.log().contains("the disk fails"));
         process = pod.start();
     }

@@ -47,9 +47,10 @@ fn serve_key_set(pair: &KeyFiles) -> u16 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn issuers_and_collectors_are_reached_through_the_proxy() {
+async fn issuers_and_collectors_are_reached_through_proxy() {
     let folder = tempfile::tempdir().unwrap();
-    let (folder, host) = (folder.path(), HttpProxy::HOST);
+    let folder = folder.path();
+    let host = HttpProxy::HOST;
     let (ca, ca_file) = (Authority::new("ca"), folder.join("ca.crt"));
     fs::write(&ca_file, ca.pem()).unwrap();
     let issue = Issue {
@@ -57,13 +58,16 @@ async fn issuers_and_collectors_are_reached_through_the_proxy() {
         ..Issue::default()
     };
     let keys_port = serve_key_set(&ca.issue(folder, "issuer", &issue));
+
     let issuers = folder.join("oidc.yaml");
     let url = format!("https://{host}:{keys_port}");
     let entry = format!(
         "name: corp, url: '{url}', audiences: [a], jwksURL: '{url}/keys', caFile: {ca_file:?}"
     );
     fs::write(&issuers, format!("issuers: [{{{entry}}}]")).unwrap();
-    let (spans_port, audit_port) = (free_port(), free_port());
+
+    let spans_port = free_port();
+    let audit_port = free_port();
     let (spans, _serving) = Collector::serve(spans_port).await.unwrap();
     let (audit, _serving) = Collector::serve(audit_port).await.unwrap();
 
@@ -80,11 +84,16 @@ async fn issuers_and_collectors_are_reached_through_the_proxy() {
             "--distributed-tracing-sampling-rate=1000000".to_owned(),
             "--enable-distributed-tracing".to_owned(),
         ]);
+
     let server = Server::found(folder, &[member]).remove(0);
     put(server.url(), "k", "v").await;
     eventually("keys, spans and audit records", async || {
         let has_keys = server.log().contains("loaded the keys of an OIDC issuer");
-        let found = [has_keys, !spans.seen().is_empty(), !audit.logs().is_empty()];
+        let found = [
+            has_keys,
+            !spans.spans().is_empty(),
+            !audit.logs().is_empty(),
+        ];
         (found == [true; 3]).then_some(()).ok_or(found)
     })
     .await;

@@ -15,14 +15,14 @@ use e2e::{
 use proto::etcdserverpb::{PutRequest, kv_client::KvClient};
 
 /// The server's limit of open files. Clients may use three eighths of it.
-const FILES: u64 = 400;
+const MAX_OPEN_FILES: u64 = 400;
 /// Writes that fill about sixty log segments.
 const WRITES: usize = 200;
 /// Connections that send no request.
-const IDLE: usize = 250;
+const IDLE_CONNECTIONS: usize = 250;
 
 #[test]
-fn all_addresses_are_those_of_ipv6_too() {
+fn wildcard_listener_accepts_ipv4_and_ipv6() {
     let folder = tempfile::tempdir().unwrap();
     let reached = [Kind::Etcd, Kind::Cairn].map(|kind| {
         let ports = [free_port(), free_port()];
@@ -33,11 +33,11 @@ fn all_addresses_are_those_of_ipv6_too() {
         let data = folder.path().join(format!("{kind:?}"));
         std::fs::create_dir(&data).unwrap();
         let _server = Server::start(kind, &data, &[&listen]);
-        let own = [
+        let loopback = [
             IpAddr::from(Ipv4Addr::LOCALHOST),
             IpAddr::from(Ipv6Addr::LOCALHOST),
         ];
-        ports.map(|port| own.map(|own| TcpStream::connect((own, port)).is_ok()))
+        ports.map(|port| loopback.map(|address| TcpStream::connect((address, port)).is_ok()))
     });
     assert_eq!(reached[1], reached[0]);
     assert!(reached[1][0][0], "not even at 127.0.0.1");
@@ -45,9 +45,10 @@ fn all_addresses_are_those_of_ipv6_too() {
 
 /// Only Cairn: etcd accepts connections until it has no file descriptors left for its log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_clients_leave_files_to_the_log_and_to_probes() {
+async fn idle_clients_cannot_exhaust_file_descriptors() {
     let folder = tempfile::tempdir().unwrap();
-    let (port, metrics) = (free_port(), free_port());
+    let port = free_port();
+    let metrics = free_port();
     let url = format!("http://127.0.0.1:{port}");
     let flags = [
         format!("--data-dir={}", folder.path().join("data").display()),
@@ -60,28 +61,31 @@ async fn idle_clients_leave_files_to_the_log_and_to_probes() {
         // Each segment stays open until it is deleted.
         "--snapshot-catchup-entries=10".to_owned(),
     ];
+
     // Do not limit this process: other tests run in it.
     let mut limited = Command::new("/usr/bin/prlimit");
-    limited.arg(format!("--nofile={FILES}:{FILES}"));
+    limited.arg(format!("--nofile={MAX_OPEN_FILES}:{MAX_OPEN_FILES}"));
     limited.arg(program(Kind::Cairn));
-    let mut server = Process::of(limited, &folder.path().join("log"), &flags, &[]);
+    let mut server = Process::spawn(limited, &folder.path().join("log"), &flags, &[]);
     server.wait_for("ready to serve client requests");
+
     let mut kv = KvClient::new(channel(&url));
-    kv.put(long()).await.unwrap();
-    let idle: Vec<TcpStream> = (0..IDLE)
+    kv.put(long_put()).await.unwrap();
+    let idle: Vec<TcpStream> = (0..IDLE_CONNECTIONS)
         .map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap())
         .collect();
     // The engine is flushed with each log segment, which creates many small files.
     for _ in 0..WRITES {
-        kv.put(long()).await.unwrap();
+        kv.put(long_put()).await.unwrap();
     }
+
     assert_eq!(page(metrics, "/readyz").unwrap().0, 200);
     drop(idle);
     put(&url, "later", "1").await;
     assert!(get(&url, "later", false).await.is_some());
 }
 
-fn long() -> PutRequest {
+fn long_put() -> PutRequest {
     PutRequest {
         key: "long".into(),
         value: vec![b'v'; 20_000].into(),
@@ -92,22 +96,25 @@ fn long() -> PutRequest {
 /// Members on one machine can connect over unix sockets. etcd names these by host and port, and creates them in the
 /// working directory. Between Cairns they may have any path.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_may_meet_on_unix_sockets() {
+async fn peers_connect_over_unix_sockets() {
     let folder = tempfile::tempdir().unwrap();
-    let anywhere = ["a", "b"].map(|name| format!("unix://{}/{name}.sock", folder.path().display()));
+    let any_paths =
+        ["a", "b"].map(|name| format!("unix://{}/{name}.sock", folder.path().display()));
     let named = ["unix://a:2380", "unix://b:2380"].map(str::to_owned);
     for (kinds, sockets) in [
         ([Kind::Etcd, Kind::Etcd], &named),
         ([Kind::Cairn, Kind::Etcd], &named),
-        ([Kind::Cairn, Kind::Cairn], &anywhere),
+        ([Kind::Cairn, Kind::Cairn], &any_paths),
     ] {
-        let own = folder.path().join(format!("{kinds:?}"));
-        std::fs::create_dir(&own).unwrap();
+        let working_folder = folder.path().join(format!("{kinds:?}"));
+        std::fs::create_dir(&working_folder).unwrap();
         let cluster = format!("--initial-cluster=a={},b={}", sockets[0], sockets[1]);
         let clients = [free_port(), free_port()].map(|port| format!("http://127.0.0.1:{port}"));
-        let mut members = [0, 1].map(|at| {
-            let name = ["a", "b"][at];
-            let (socket, client) = (&sockets[at], &clients[at]);
+
+        let mut members = [0, 1].map(|index| {
+            let name = ["a", "b"][index];
+            let socket = &sockets[index];
+            let client = &clients[index];
             let flags = [
                 format!("--name={name}"),
                 format!("--data-dir={name}"),
@@ -117,10 +124,16 @@ async fn members_may_meet_on_unix_sockets() {
                 format!("--initial-advertise-peer-urls={socket}"),
                 cluster.clone(),
             ];
-            let mut command = Command::new(program(kinds[at]));
-            command.current_dir(&own);
-            Process::of(command, &own.join(format!("{name}.log")), &flags, &[])
+            let mut command = Command::new(program(kinds[index]));
+            command.current_dir(&working_folder);
+            Process::spawn(
+                command,
+                &working_folder.join(format!("{name}.log")),
+                &flags,
+                &[],
+            )
         });
+
         for member in &mut members {
             member.wait_for("ready to serve client requests");
         }
@@ -131,7 +144,7 @@ async fn members_may_meet_on_unix_sockets() {
 
 /// Two members with link-local addresses, which need an interface name. The script runs in its own network namespace,
 /// and all processes exit with the first one.
-const LINK_LOCAL: &str = r#"
+const LINK_LOCAL_SCRIPT: &str = r#"
 ip link set lo up && ip -6 addr add fe80::1/64 dev lo || exit 3
 host='[fe80::1%25lo]'
 member() {
@@ -150,7 +163,7 @@ exit 1
 "#;
 
 #[test]
-fn members_may_meet_on_addresses_of_a_link() {
+fn peers_connect_over_ipv6_link_local() {
     for other in [Kind::Cairn, Kind::Etcd] {
         let folder = tempfile::tempdir().unwrap();
         let output = Command::new("unshare")
@@ -161,7 +174,7 @@ fn members_may_meet_on_addresses_of_a_link() {
                 "--kill-child",
                 "sh",
                 "-c",
-                LINK_LOCAL,
+                LINK_LOCAL_SCRIPT,
             ])
             .current_dir(folder.path())
             .env("CAIRN", program(Kind::Cairn))

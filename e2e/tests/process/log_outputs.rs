@@ -16,30 +16,31 @@ use e2e::{
 use proto::etcdserverpb::{PutRequest, kv_client::KvClient};
 
 /// The number of rotated files that are kept.
-const KEPT: usize = 2;
+const MAX_BACKUPS: usize = 2;
 /// Long enough that few requests fill a file.
 const KEY_BYTES: usize = 20_000;
 
 /// Names in a folder, with every digit as 0.
-fn shapes(folder: &Path) -> Vec<String> {
+fn masked_names(folder: &Path) -> Vec<String> {
     let entries = fs::read_dir(folder).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let of_digits = |name: String| name.replace(|c: char| c.is_ascii_digit(), "0");
-    let mut shapes: Vec<String> = names.map(of_digits).collect();
-    shapes.sort();
-    shapes
+    let mask_digits = |name: String| name.replace(|c: char| c.is_ascii_digit(), "0");
+    let mut masked: Vec<String> = names.map(mask_digits).collect();
+    masked.sort();
+    masked
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn logs_are_rotated_as_etcds_are() {
+async fn log_rotation_matches_etcd() {
     let folder = tempfile::tempdir().unwrap();
-    let mut seen = Vec::new();
+    let mut outcomes = Vec::new();
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let of_kind = folder.path().join(format!("{kind:?}"));
-        let logs = of_kind.join("logs");
+        let kind_folder = folder.path().join(format!("{kind:?}"));
+        let logs = kind_folder.join("logs");
         fs::create_dir_all(&logs).unwrap();
         let log = logs.join("m.x.log");
-        let rotation = format!("{{\"maxsize\": 1, \"maxbackups\": {KEPT}, \"compress\": true}}");
+        let rotation =
+            format!("{{\"maxsize\": 1, \"maxbackups\": {MAX_BACKUPS}, \"compress\": true}}");
         let flags = [
             "--enable-log-rotation".to_owned(),
             format!("--log-outputs=stderr,{}", log.display()),
@@ -47,30 +48,33 @@ async fn logs_are_rotated_as_etcds_are() {
             "--warning-apply-duration=1ns".to_owned(),
         ];
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-        let server = Server::start(kind, &of_kind, &flags);
+        let server = Server::start(kind, &kind_folder, &flags);
+
         let mut kv = KvClient::new(channel(server.url()));
-        let long = PutRequest {
+        let long_put = PutRequest {
             key: "k".repeat(KEY_BYTES).into(),
             ..PutRequest::default()
         };
+
         // Three files are full, and the first one is deleted.
         let mut names = BTreeSet::new();
         eventually("rotated files", async || {
             for _ in 0..20 {
-                kv.put(long.clone()).await.unwrap();
+                kv.put(long_put.clone()).await.unwrap();
             }
             let entries = fs::read_dir(&logs).unwrap();
             names.extend(entries.map(|entry| entry.unwrap().file_name()));
-            let plain = |name: &&std::ffi::OsString| name.to_string_lossy().ends_with(".gz");
-            let aside = names.iter().filter(plain).count();
-            let shapes = shapes(&logs);
-            if aside > KEPT && shapes.len() == KEPT + 1 {
+            let is_rotated = |name: &&std::ffi::OsString| name.to_string_lossy().ends_with(".gz");
+            let rotated = names.iter().filter(is_rotated).count();
+            let current = masked_names(&logs);
+            if rotated > MAX_BACKUPS && current.len() == MAX_BACKUPS + 1 {
                 Ok(())
             } else {
-                Err(shapes)
+                Err(current)
             }
         })
         .await;
+
         let mode = fs::metadata(&log).unwrap().permissions().mode();
         let length = fs::metadata(&log).unwrap().len();
         assert!(length <= 1 << 20, "{length}");
@@ -79,18 +83,19 @@ async fn logs_are_rotated_as_etcds_are() {
         for line in text.lines() {
             serde_json::from_str::<serde_json::Value>(line).unwrap();
         }
+
         // A write may be rotating the next file right now.
         let found = eventually("still the same", async || {
-            let shapes = shapes(&logs);
-            if shapes.len() == KEPT + 1 {
-                Ok(shapes)
+            let current = masked_names(&logs);
+            if current.len() == MAX_BACKUPS + 1 {
+                Ok(current)
             } else {
-                Err(shapes)
+                Err(current)
             }
         });
-        seen.push((found.await, mode));
+        outcomes.push((found.await, mode));
     }
-    assert_eq!(seen[0], seen[1]);
+    assert_eq!(outcomes[0], outcomes[1]);
 }
 
 /// The output of a server that must not start.
@@ -109,22 +114,24 @@ fn refusal(kind: Kind, folder: &Path, flags: &[&str]) -> String {
 }
 
 #[test]
-fn logs_that_cannot_be_rotated_are_refused_in_etcds_words() {
+fn invalid_log_outputs_are_refused_like_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let config = |json: &str| format!("--log-rotation-config-json={json}");
-    let single = "--log-outputs requires a single file path when --log-rotate-config-json is \
+    let needs_one_file = "--log-outputs requires a single file path when --log-rotate-config-json is \
                   defined";
-    let (cut, wrong) = (config("{\"maxsize\":"), config("{\"maxsize\": true}"));
+    let truncated = config("{\"maxsize\":");
+    let wrong_type = config("{\"maxsize\": true}");
     let rotate = "--enable-log-rotation";
+
     let cases: [(&[&str], &str); 6] = [
-        (&[rotate], single),
-        (&[rotate, "--log-outputs=a.log,b.log"], single),
+        (&[rotate], needs_one_file),
+        (&[rotate, "--log-outputs=a.log,b.log"], needs_one_file),
         (
-            &[rotate, "--log-outputs=a.log", &cut],
+            &[rotate, "--log-outputs=a.log", &truncated],
             "improperly formatted log rotation config: ",
         ),
         (
-            &[rotate, "--log-outputs=a.log", &wrong],
+            &[rotate, "--log-outputs=a.log", &wrong_type],
             "invalid log rotation config: ",
         ),
         (
@@ -136,6 +143,7 @@ fn logs_that_cannot_be_rotated_are_refused_in_etcds_words() {
             "running with systemd/journal but other '--log-outputs' values",
         ),
     ];
+
     for (flags, expected) in cases {
         for kind in [Kind::Cairn, Kind::Etcd] {
             let output = refusal(kind, folder.path(), flags);
@@ -148,10 +156,12 @@ fn logs_that_cannot_be_rotated_are_refused_in_etcds_words() {
 fn fields(mut entry: &[u8]) -> BTreeMap<String, String> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
     let mut fields = BTreeMap::new();
-    while let Some(at) = entry.iter().position(|&byte| byte == b'=' || byte == b'\n') {
-        let name = text(&entry[..at]);
-        let rest = &entry[at + 1..];
-        let (start, length) = match entry[at] {
+    while let Some(separator) = entry.iter().position(|&byte| byte == b'=' || byte == b'\n') {
+        let name = text(&entry[..separator]);
+        let rest = &entry[separator + 1..];
+
+        // A field is `NAME=value`, or the name, a newline, a length of 8 bytes and the value.
+        let (start, length) = match entry[separator] {
             b'=' => (0, rest.iter().position(|&byte| byte == b'\n').unwrap()),
             _ => (
                 8,
@@ -166,15 +176,17 @@ fn fields(mut entry: &[u8]) -> BTreeMap<String, String> {
 
 /// The server runs in its own mount namespace, where `/run/systemd` is a folder of the test.
 #[test]
-fn the_journal_gets_what_etcd_gives_it() {
-    let mut seen = Vec::new();
+fn journal_entries_match_etcd() {
+    let mut outcomes = Vec::new();
     for kind in [Kind::Cairn, Kind::Etcd] {
         let folder = tempfile::tempdir().unwrap();
         let systemd = folder.path().join("systemd");
         fs::create_dir_all(systemd.join("journal")).unwrap();
         let journal = UnixDatagram::bind(systemd.join("journal/socket")).unwrap();
         journal.set_read_timeout(Some(LIMIT)).unwrap();
-        let (client, peer) = (free_port(), free_port());
+
+        let client = free_port();
+        let peer = free_port();
         let script = format!(
             "mount -t tmpfs none /run && mkdir /run/systemd && mount --bind {} /run/systemd && \
              exec \"$0\" \"$@\"",
@@ -192,7 +204,8 @@ fn the_journal_gets_what_etcd_gives_it() {
             "--log-outputs=systemd/journal".to_owned(),
         ];
         let path = [("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")];
-        let process = Process::of(command, &folder.path().join("log"), &flags, &path);
+        let process = Process::spawn(command, &folder.path().join("log"), &flags, &path);
+
         let mut entry = vec![0; 1 << 20];
         let ready = loop {
             let n = journal.recv(&mut entry).unwrap();
@@ -202,6 +215,7 @@ fn the_journal_gets_what_etcd_gives_it() {
             }
         };
         drop(process);
+
         let program = program(kind);
         let name = program.file_name().unwrap().to_str().unwrap();
         assert_eq!(ready["SYSLOG_IDENTIFIER"], name);
@@ -212,7 +226,7 @@ fn the_journal_gets_what_etcd_gives_it() {
         let package = ready["PACKAGE"].trim_start_matches('.');
         assert_eq!(package, folder_of_caller);
         let names: Vec<String> = ready.keys().cloned().collect();
-        seen.push((names, ready["PRIORITY"].clone()));
+        outcomes.push((names, ready["PRIORITY"].clone()));
     }
-    assert_eq!(seen[0], seen[1]);
+    assert_eq!(outcomes[0], outcomes[1]);
 }

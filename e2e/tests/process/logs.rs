@@ -15,7 +15,10 @@ use e2e::{
 };
 use proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
-    RequestOp, TxnRequest, compare::TargetUnion, kv_client::KvClient, lease_client::LeaseClient,
+    RequestOp, TxnRequest,
+    compare::{CompareTarget, TargetUnion},
+    kv_client::KvClient,
+    lease_client::LeaseClient,
     request_op::Request,
 };
 use serde_json::{Map, Value};
@@ -34,7 +37,7 @@ const FIELDS: [&str; 5] = [
 ];
 
 /// Sends a fixed set of requests.
-async fn ask(url: &str) {
+async fn send_requests(url: &str) {
     let mut kv = KvClient::new(channel(url));
     let put = |key: &str, lease| PutRequest {
         key: key.to_owned().into(),
@@ -48,31 +51,34 @@ async fn ask(url: &str) {
         limit: 3,
         ..RangeRequest::default()
     };
-    let of = |request| RequestOp {
+    let op = |request| RequestOp {
         request: Some(request),
     };
+
     kv.put(put("k\n\u{1}\"\u{e9}", 0)).await.unwrap();
     kv.put(put("no lease", 77)).await.unwrap_err();
     kv.range(range.clone()).await.unwrap();
+
     let reads = TxnRequest {
-        success: vec![of(Request::RequestRange(range.clone()))],
+        success: vec![op(Request::RequestRange(range.clone()))],
         ..TxnRequest::default()
     };
     kv.txn(reads.clone()).await.unwrap();
     let writes = TxnRequest {
         compare: vec![Compare {
-            target: 3,
+            target: CompareTarget::Value.into(),
             key: "none".into(),
             target_union: Some(TargetUnion::Value("a secret".into())),
             ..Compare::default()
         }],
         success: Vec::new(),
         failure: vec![
-            of(Request::RequestPut(put("t", 0))),
-            of(Request::RequestTxn(reads)),
+            op(Request::RequestPut(put("t", 0))),
+            op(Request::RequestTxn(reads)),
         ],
     };
     kv.txn(writes).await.unwrap();
+
     let delete = DeleteRangeRequest {
         key: "t".into(),
         prev_kv: true,
@@ -113,6 +119,7 @@ fn lines(log: &str) -> BTreeSet<String> {
             }
             _ => return None,
         };
+
         let fields = FIELDS.map(|field| format!("{field}={}", line[field]));
         // Go's text has one space between fields, or two.
         let content: Vec<&str> = content.split_whitespace().collect();
@@ -124,7 +131,7 @@ fn lines(log: &str) -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_requests_are_logged_as_by_etcd() {
+async fn slow_request_logs_match_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let [cairn, etcd] = [(Kind::Cairn, "cairn"), (Kind::Etcd, "etcd")].map(|(kind, name)| {
         let folder = folder.path().join(name);
@@ -132,8 +139,9 @@ async fn slow_requests_are_logged_as_by_etcd() {
         Server::start(kind, &folder, &FLAGS)
     });
     for server in [&cairn, &etcd] {
-        ask(server.url()).await;
+        send_requests(server.url()).await;
     }
+
     // A request may be logged after its response is sent.
     let logged = eventually("lines", async || {
         let lines = lines(&etcd.log());
@@ -145,19 +153,23 @@ async fn slow_requests_are_logged_as_by_etcd() {
     })
     .await;
     assert!(logged.len() > 14, "{logged:#?}");
+
     eventually("the same", async || {
-        let own = lines(&cairn.log());
-        let (more, fewer): (Vec<_>, Vec<_>) = (
-            own.difference(&logged).collect(),
-            logged.difference(&own).collect(),
+        let cairn_lines = lines(&cairn.log());
+        let (only_cairn, only_etcd): (Vec<_>, Vec<_>) = (
+            cairn_lines.difference(&logged).collect(),
+            logged.difference(&cairn_lines).collect(),
         );
-        if more.is_empty() && fewer.is_empty() {
+        if only_cairn.is_empty() && only_etcd.is_empty() {
             Ok(())
         } else {
-            Err(format!("only Cairn: {more:#?}, only etcd: {fewer:#?}"))
+            Err(format!(
+                "only Cairn: {only_cairn:#?}, only etcd: {only_etcd:#?}"
+            ))
         }
     })
     .await;
+
     for server in [&cairn, &etcd] {
         assert!(!server.log().contains("a secret"));
     }
@@ -165,12 +177,12 @@ async fn slow_requests_are_logged_as_by_etcd() {
 
 /// Users search for this message first when a cluster is slow.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_sync_is_logged_as_by_etcd() {
+async fn slow_sync_is_logged_like_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let member = Member::new(Kind::Cairn, "m").with_failpoints("");
     let mut server = member.launch(folder.path(), &[&member], "new");
     server.wait_ready();
-    server.failpoints().tell("walBeforeSync", "1*sleep(1100)");
+    server.failpoints().enable("walBeforeSync", "1*sleep(1100)");
     put(server.url(), "k", "v").await;
     let log = server.log();
     let line = log.lines().find(|line| line.contains("slow fdatasync"));
@@ -208,11 +220,15 @@ fn settings(server: &Server, folder: &str) -> Map<String, Value> {
     let mut lines = log
         .lines()
         .filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let line = lines.find(|line| line["msg"] == "starting an etcd server");
-    let line = line.unwrap_or_else(|| panic!("no settings are logged: {log}"));
+    let line = lines
+        .find(|line| line["msg"] == "starting an etcd server")
+        .unwrap_or_else(|| panic!("no settings are logged: {log}"));
     let peer = line["listen-peer-urls"][0].as_str().unwrap().to_owned();
-    let text = line.to_string().replace(folder, "FOLDER");
-    let text = text.replace(server.url(), "CLIENT").replace(&peer, "PEER");
+    let text = line
+        .to_string()
+        .replace(folder, "FOLDER")
+        .replace(server.url(), "CLIENT")
+        .replace(&peer, "PEER");
     let mut settings: Map<String, Value> = serde_json::from_str(&text).unwrap();
     keep_comparable(&mut settings);
     settings
@@ -220,13 +236,13 @@ fn settings(server: &Server, folder: &str) -> Map<String, Value> {
 
 fn keep_comparable(settings: &mut Map<String, Value>) {
     settings.retain(|name, _| {
-        let of_go = name.starts_with("go-") || name.starts_with("discovery-");
-        !of_go && !NOT_LOGGED.contains(&name.as_str())
+        let is_go_specific = name.starts_with("go-") || name.starts_with("discovery-");
+        !is_go_specific && !NOT_LOGGED.contains(&name.as_str())
     });
 }
 
 #[test]
-fn a_start_logs_the_same_settings_as_etcd() {
+fn logged_settings_match_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let other = [
         "--logger=zap",
@@ -263,6 +279,7 @@ fn a_start_logs_the_same_settings_as_etcd() {
         "--wal-dir=",
         "--",
     ];
+
     let cases = [
         ("default", &[][..]),
         ("other", &other[..]),
@@ -271,31 +288,34 @@ fn a_start_logs_the_same_settings_as_etcd() {
     ];
     for (name, flags) in cases {
         let mut servers = [Kind::Cairn, Kind::Etcd].map(|kind| {
-            let of_kind = folder.path().join(format!("{kind:?}-{name}"));
-            fs::create_dir(&of_kind).unwrap();
-            let folder = of_kind.display().to_string();
-            (Server::start(kind, &of_kind, flags), folder)
+            let kind_folder = folder.path().join(format!("{kind:?}-{name}"));
+            fs::create_dir(&kind_folder).unwrap();
+            let folder = kind_folder.display().to_string();
+            (Server::start(kind, &kind_folder, flags), folder)
         });
-        for again in [false, true] {
-            if again {
+
+        for is_restart in [false, true] {
+            if is_restart {
                 for (server, _) in &mut servers {
                     server.stop();
                     server.restart();
                 }
             }
-            let [ours, etcds] = [&servers[0], &servers[1]].map(|(of, _)| arguments(of).len());
-            assert_eq!(ours, etcds, "{name}");
-            let [ours, etcds] = [&servers[0], &servers[1]].map(|(of, at)| settings(of, at));
-            assert_eq!(etcds["member-initialized"], again);
-            for (setting, value) in &etcds {
-                assert_eq!(ours.get(setting), Some(value), "{name}: {setting}");
+            let [cairn, etcd] =
+                [&servers[0], &servers[1]].map(|(server, _)| arguments(server).len());
+            assert_eq!(cairn, etcd, "{name}");
+            let [cairn, etcd] =
+                [&servers[0], &servers[1]].map(|(server, folder)| settings(server, folder));
+            assert_eq!(etcd["member-initialized"], is_restart);
+            for (setting, value) in &etcd {
+                assert_eq!(cairn.get(setting), Some(value), "{name}: {setting}");
             }
         }
     }
 }
 
 /// Named config files, as programs and users write them. The test appends its own settings.
-const FILES: [(&str, &str); 10] = [
+const CONFIG_FILES: [(&str, &str); 10] = [
     (
         "helm",
         "quota-backend-bytes: 8.589934592e+09\nmax-request-bytes: 3.145728e+06\n",
@@ -334,7 +354,7 @@ fn settings_of_file(
     kind: Kind,
     folder: &Path,
     text: &str,
-    form: fn(&str) -> Vec<u8>,
+    encode: fn(&str) -> Vec<u8>,
 ) -> Map<String, Value> {
     let [client, peer] = [free_port(), free_port()].map(|port| format!("http://127.0.0.1:{port}"));
     let (data, file, log) = ["data", "file", "log"].map(|name| folder.join(name)).into();
@@ -344,18 +364,19 @@ fn settings_of_file(
          listen-peer-urls: {peer}\ninitial-advertise-peer-urls: {peer}\ninitial-cluster: m={peer}\n",
         data.display()
     );
-    fs::write(&file, form(&text)).unwrap();
+    fs::write(&file, encode(&text)).unwrap();
+
     let flag = format!("--config-file={}", file.display());
-    let mut process = Process::of(Command::new(program(kind)), &log, &[flag], &[]);
+    let mut process = Process::spawn(Command::new(program(kind)), &log, &[flag], &[]);
     process.wait_for("ready to serve client requests");
     let log = process.log();
     let loaded = "loaded server configuration, other configuration command line flags and environment \
                   variables will be ignored if provided";
     assert!(log.contains(loaded), "{log}");
+
     let line = log
         .lines()
-        .find(|line| line.contains("\"starting an etcd server\""));
-    let line = line
+        .find(|line| line.contains("\"starting an etcd server\""))
         .unwrap()
         .replace(&client, "CLIENT")
         .replace(&peer, "PEER");
@@ -366,7 +387,7 @@ fn settings_of_file(
 
 /// Files from Windows begin with a byte order mark, and may be in UTF-16.
 #[test]
-fn a_config_file_says_what_it_says_to_etcd() {
+fn config_file_parsing_matches_etcd() {
     let utf8: fn(&str) -> Vec<u8> = |text| text.as_bytes().to_vec();
     let marked: fn(&str) -> Vec<u8> = |text| format!("\u{feff}{text}").into_bytes();
     let utf16: fn(&str) -> Vec<u8> = |text| {
@@ -374,16 +395,16 @@ fn a_config_file_says_what_it_says_to_etcd() {
         marked.encode_utf16().flat_map(u16::to_le_bytes).collect()
     };
     let folder = tempfile::tempdir().unwrap();
-    for (name, text) in FILES {
-        let forms = match name {
+    for (name, text) in CONFIG_FILES {
+        let encodings = match name {
             "windows" => &[utf8, marked, utf16][..],
             _ => &[utf8],
         };
-        for form in forms {
-            let [ours, etcds] = [Kind::Cairn, Kind::Etcd]
-                .map(|kind| settings_of_file(kind, folder.path(), text, *form));
-            for (setting, value) in &etcds {
-                assert_eq!(ours.get(setting), Some(value), "{name}: {setting}");
+        for encode in encodings {
+            let [cairn, etcd] = [Kind::Cairn, Kind::Etcd]
+                .map(|kind| settings_of_file(kind, folder.path(), text, *encode));
+            for (setting, value) in &etcd {
+                assert_eq!(cairn.get(setting), Some(value), "{name}: {setting}");
             }
         }
     }
@@ -391,67 +412,72 @@ fn a_config_file_says_what_it_says_to_etcd() {
 
 /// Users search the log for the ID of a lost member.
 #[test]
-fn a_lost_member_is_named_as_in_etcd() {
+fn lost_peer_logs_match_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let members = [Kind::Cairn, Kind::Etcd, Kind::Cairn];
-    let members = [0, 1, 2].map(|at| Member::new(members[at], ["a", "b", "c"][at]));
+    let members = [0, 1, 2].map(|index| Member::new(members[index], ["a", "b", "c"][index]));
     let mut servers = Server::found(folder.path(), &members);
+
     let log = servers[2].log();
-    let own = log
+    let id_line = log
         .lines()
         .find(|line| line.contains("\"local-member-id\""));
-    let own: Value = serde_json::from_str(own.unwrap()).unwrap();
-    let lost = own["local-member-id"].clone();
+    let id_line: Value = serde_json::from_str(id_line.unwrap()).unwrap();
+    let lost_id = id_line["local-member-id"].clone();
     servers[2].kill();
-    let last = "peer became inactive (message send to peer failed)";
+
+    let last_message = "peer became inactive (message send to peer failed)";
     // Finds a message with the ID of the lost member.
     let find = |server: &Server, msg: &str| -> Option<Vec<String>> {
         let log = server.log();
-        let lines = log
+        let mut lines = log
             .lines()
-            .filter_map(|line| serde_json::from_str::<Map<String, Value>>(line).ok());
-        let mut lines = lines.filter(|line| line["msg"] == msg);
-        let line = lines.find(|line| line.values().any(|value| *value == lost))?;
-        let of_line = |(name, value): (&String, &Value)| match name.as_str() {
+            .filter_map(|line| serde_json::from_str::<Map<String, Value>>(line).ok())
+            .filter(|line| line["msg"] == msg);
+        let line = lines.find(|line| line.values().any(|value| *value == lost_id))?;
+        let describe_field = |(name, value): (&String, &Value)| match name.as_str() {
             "error" | "ts" | "caller" | "local-member-id" => name.clone(),
             _ => format!("{name}={value}"),
         };
-        Some(line.iter().map(of_line).collect())
+        Some(line.iter().map(describe_field).collect())
     };
+
     let began = Instant::now();
     while !servers[..2]
         .iter()
-        .all(|server| find(server, last).is_some())
+        .all(|server| find(server, last_message).is_some())
     {
         assert!(began.elapsed() < LIMIT, "{}", servers[0].log());
         std::thread::sleep(Duration::from_millis(20));
     }
+
     for msg in [
         "added remote peer",
         "peer became active",
         "established TCP streaming connection with remote peer",
         "lost TCP streaming connection with remote peer",
-        last,
+        last_message,
     ] {
-        let [ours, etcds] = [0, 1].map(|at| find(&servers[at], msg));
-        let (mut ours, mut etcds) = (ours.unwrap(), etcds.unwrap());
+        let [cairn, etcd] = [0, 1].map(|index| find(&servers[index], msg));
+        let mut cairn = cairn.unwrap();
+        let mut etcd = etcd.unwrap();
         // Either stream may come first, and etcd logs both ends of them.
-        let is_stream = |field: &String| !field.starts_with("stream-");
-        ours.retain(is_stream);
-        etcds.retain(is_stream);
-        assert_eq!(ours, etcds, "{msg}");
+        let is_comparable = |field: &String| !field.starts_with("stream-");
+        cairn.retain(is_comparable);
+        etcd.retain(is_comparable);
+        assert_eq!(cairn, etcd, "{msg}");
     }
 }
 
 /// Launchers pass these warnings on to their users.
 #[test]
-fn deprecated_flags_are_logged_as_by_etcd() {
+fn deprecated_flags_are_logged_like_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let flags = ["--max-snapshots=5", "--v2-deprecation=write-only"];
     let logged = [Kind::Cairn, Kind::Etcd].map(|kind| {
-        let of_kind = folder.path().join(format!("{kind:?}"));
-        fs::create_dir(&of_kind).unwrap();
-        let log = Server::start(kind, &of_kind, &flags).log();
+        let kind_folder = folder.path().join(format!("{kind:?}"));
+        fs::create_dir(&kind_folder).unwrap();
+        let log = Server::start(kind, &kind_folder, &flags).log();
         let lines = log
             .lines()
             .filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -468,38 +494,40 @@ fn deprecated_flags_are_logged_as_by_etcd() {
 }
 
 /// Digits of a time before its offset.
-const DIGITS: usize = "2026-12-20T15:00:00.000000".len();
+const TIME_LENGTH: usize = "2026-12-20T15:00:00.000000".len();
 
 #[test]
-fn times_have_the_offset_of_the_machines_zone() {
+fn timestamps_use_local_time_zone() {
     let folder = tempfile::tempdir().unwrap();
     for zone in ["UTC", "Asia/Kolkata", "America/New_York", "Nowhere", ""] {
-        let [ours, etcds] = [Kind::Cairn, Kind::Etcd].map(|kind| {
-            let (command, log) = (Command::new(program(kind)), folder.path().join("log"));
+        let [cairn, etcd] = [Kind::Cairn, Kind::Etcd].map(|kind| {
+            let command = Command::new(program(kind));
+            let log = folder.path().join("log");
             let wrong = ["--heartbeat-interval=0"];
-            let mut process = Process::of(command, &log, &wrong, &[("TZ", zone)]);
+            let mut process = Process::spawn(command, &log, &wrong, &[("TZ", zone)]);
             process.wait_end();
             let log = process.log();
             let line: Value = serde_json::from_str(log.lines().last().unwrap()).unwrap();
-            line["ts"].as_str().unwrap()[DIGITS..].to_owned()
+            line["ts"].as_str().unwrap()[TIME_LENGTH..].to_owned()
         });
-        assert_eq!(ours, etcds, "{zone}");
+        assert_eq!(cairn, etcd, "{zone}");
     }
 }
 
 /// The console format has etcd's columns: time, level, caller, message, and the rest as JSON.
 #[test]
-fn lines_for_people_are_as_etcds() {
+fn console_format_matches_etcd() {
     let folder = tempfile::tempdir().unwrap();
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let of_kind = folder.path().join(format!("{kind:?}"));
-        fs::create_dir(&of_kind).unwrap();
-        let server = Server::start(kind, &of_kind, &["--log-format=console"]);
+        let kind_folder = folder.path().join(format!("{kind:?}"));
+        fs::create_dir(&kind_folder).unwrap();
+        let server = Server::start(kind, &kind_folder, &["--log-format=console"]);
         let log = server.log();
         let line = |text: &str| -> Vec<String> {
             let line = log.lines().find(|line| line.contains(text)).unwrap();
             line.split('\t').map(str::to_owned).collect()
         };
+
         let ready = line("ready to serve client requests");
         assert_eq!(ready.len(), 4, "{kind:?}: {ready:?}");
         assert!(ready[0].starts_with("20") && ready[1] == "info" && ready[2].contains(':'));

@@ -9,7 +9,7 @@ use std::{
 use bytes::BufMut;
 use e2e::{
     Kind, Member, Server,
-    client::{channel, eventually, get, short, status},
+    client::{channel, eventually, get, short_log_flags, status},
     etcd_file,
     etcd_metrics::{FAMILIES, MISSING},
     process::page,
@@ -38,7 +38,7 @@ use tonic::{
 
 /// Counters that must be equal after the same requests. `grpc_server_msg_*` are not: Go's library also counts the
 /// receive at the end of a stream, and error responses.
-const EQUAL: &[&str] = &[
+const EQUAL_COUNTERS: &[&str] = &[
     "etcd_debugging_lease_granted_total",
     "etcd_debugging_lease_renewed_total",
     "etcd_debugging_lease_revoked_total",
@@ -67,14 +67,14 @@ const EQUAL: &[&str] = &[
 ];
 
 /// Families that etcd exports only after their first event, which may happen here by chance.
-const LATE: &[&str] = &[
+const LAZY_FAMILIES: &[&str] = &[
     "etcd_network_peer_received_failures_total",
     "etcd_network_disconnected_peers_total",
     "etcd_network_peer_sent_failures_total",
 ];
 
 /// Families whose event does not happen in this test.
-const NOT_MET: &[&str] = &[
+const UNTRIGGERED_FAMILIES: &[&str] = &[
     "etcd_debugging_server_alarms",
     "etcd_network_server_stream_failures_total",
     "etcd_network_snapshot_receive_failures",
@@ -83,7 +83,7 @@ const NOT_MET: &[&str] = &[
 ];
 
 /// Families that appear only after their first event, and must have been compared.
-const HAPPENED: &[&str] = &[
+const TRIGGERED_FAMILIES: &[&str] = &[
     "etcd_network_peer_round_trip_time_seconds",
     "etcd_network_snapshot_receive_inflights_total",
     "etcd_network_snapshot_receive_success",
@@ -96,7 +96,7 @@ const HAPPENED: &[&str] = &[
 ];
 
 /// Longer than two heartbeats, and shorter than the election timeout.
-const STOPPED: Duration = Duration::from_millis(500);
+const PAUSE: Duration = Duration::from_millis(500);
 
 /// One family: its type, and its values by their labels.
 #[derive(Debug, Default)]
@@ -137,6 +137,7 @@ fn parse(text: &str) -> BTreeMap<String, Family> {
         if line.starts_with('#') || line.is_empty() {
             continue;
         }
+
         let (series, value) = line.rsplit_once(' ').unwrap();
         let value: f64 = value.parse().unwrap_or_else(|_| panic!("{line}"));
         let (name, labels) = match series.split_once('{') {
@@ -144,7 +145,11 @@ fn parse(text: &str) -> BTreeMap<String, Family> {
             None => (series, ""),
         };
         assert!(name.starts_with(&current), "{line} is not of {current}");
-        let mut labels: Vec<&str> = labels.split(',').filter(|of| !of.is_empty()).collect();
+
+        let mut labels: Vec<&str> = labels
+            .split(',')
+            .filter(|label| !label.is_empty())
+            .collect();
         labels.sort_unstable();
         // The parts of a histogram differ in their name suffix.
         let part = &name[current.len()..];
@@ -171,12 +176,13 @@ fn put_request(key: &str) -> PutRequest {
 }
 
 /// Sends one request of each counted kind.
-async fn use_it(url: &str) {
+async fn send_each_request(url: &str) {
     let channel = channel(url);
     let mut kv = KvClient::new(channel.clone());
     for n in 0..20 {
         kv.put(put_request(&format!("k{}", n % 7))).await.unwrap();
     }
+
     let op = |request| RequestOp {
         request: Some(request),
     };
@@ -203,10 +209,12 @@ async fn use_it(url: &str) {
         ..TxnRequest::default()
     };
     kv.txn(single).await.unwrap();
+
     kv.delete_range(delete.clone()).await.unwrap();
     kv.delete_range(delete).await.unwrap();
     kv.range(range).await.unwrap();
     kv.range(RangeRequest::default()).await.unwrap_err();
+
     let compact = CompactionRequest {
         revision: 15,
         physical: true,
@@ -222,9 +230,9 @@ async fn use_it(url: &str) {
     let mut leased = put_request("leased");
     leased.lease = 71;
     kv.put(leased).await.unwrap();
-    let alive = tokio_stream::once(LeaseKeepAliveRequest { id: 72 });
-    let mut alive = leases.lease_keep_alive(alive).await.unwrap().into_inner();
-    while alive.message().await.unwrap().is_some() {}
+    let renewal = tokio_stream::once(LeaseKeepAliveRequest { id: 72 });
+    let mut renewal = leases.lease_keep_alive(renewal).await.unwrap().into_inner();
+    while renewal.message().await.unwrap().is_some() {}
     let revoke = LeaseRevokeRequest { id: 71 };
     leases.lease_revoke(revoke).await.unwrap();
     leases.lease_revoke(revoke).await.unwrap_err();
@@ -238,11 +246,13 @@ async fn use_it(url: &str) {
 }
 
 /// Opens a watch, then drops the client's connection and all its tasks.
-fn watch_and_leave(url: &str) {
+fn watch_and_disconnect(url: &str) {
     let url = url.to_owned();
     let client = std::thread::spawn(move || {
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(watch_once(&url));
     });
     client.join().unwrap();
@@ -267,9 +277,9 @@ async fn watch_once(url: &str) {
 
 /// Sends bytes as they are.
 #[derive(Default)]
-struct Raw;
+struct RawCodec;
 
-impl Encoder for Raw {
+impl Encoder for RawCodec {
     type Item = &'static [u8];
     type Error = Status;
 
@@ -279,25 +289,25 @@ impl Encoder for Raw {
     }
 }
 
-impl Codec for Raw {
+impl Codec for RawCodec {
     type Encode = &'static [u8];
     type Decode = WatchResponse;
     type Encoder = Self;
-    type Decoder = <Answers as Codec>::Decoder;
+    type Decoder = <WatchCodec as Codec>::Decoder;
 
     fn encoder(&mut self) -> Self {
         Self
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        Answers::default().decoder()
+        WatchCodec::default().decoder()
     }
 }
 
-type Answers = tonic_prost::ProstCodec<WatchRequest, WatchResponse>;
+type WatchCodec = tonic_prost::ProstCodec<WatchRequest, WatchResponse>;
 
 /// Opens streams whose first message is malformed: the length of its first field is wrong.
-async fn send_what_is_no_request(url: &str) {
+async fn send_malformed_stream_messages(url: &str) {
     for method in [
         "/etcdserverpb.Watch/Watch",
         "/etcdserverpb.Lease/LeaseKeepAlive",
@@ -310,7 +320,7 @@ async fn send_what_is_no_request(url: &str) {
         );
         let path = http::uri::PathAndQuery::from_static(method);
         let request = tonic::Request::new(requests);
-        let ended = match client.streaming(request, path, Raw).await {
+        let ended = match client.streaming(request, path, RawCodec).await {
             Ok(mut responses) => responses.get_mut().message().await,
             Err(status) => Err(status),
         };
@@ -324,11 +334,12 @@ async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
     let folder = tempfile::tempdir().unwrap();
     let members = names.map(|name| {
         let extensive = vec!["--metrics=extensive".to_owned()];
-        Member::new(kind, name).with_flags([short(kind), extensive].concat())
+        Member::new(kind, name).with_flags([short_log_flags(kind), extensive].concat())
     });
     let mut first = members[0].launch(folder.path(), &[&members[0]], "new");
     first.wait_ready();
-    use_it(first.url()).await;
+    send_each_request(first.url()).await;
+
     // Write enough that the second member needs a snapshot.
     let mut kv = KvClient::new(channel(first.url()));
     for n in 0..80 {
@@ -343,10 +354,12 @@ async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
             .ok_or(log)
     })
     .await;
-    watch_and_leave(first.url());
+
+    watch_and_disconnect(first.url());
     for path in ["/health", "/readyz", "/readyz/non_learner", "/livez"] {
         assert_eq!(page(port(&first), path).unwrap().0, 200, "{path}");
     }
+
     let mut cluster = ClusterClient::new(channel(first.url()));
     let add = MemberAddRequest {
         peer_ur_ls: vec![members[1].peer_url().to_owned()],
@@ -356,6 +369,7 @@ async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
     let mut second = members[1].launch(folder.path(), &[&members[0], &members[1]], "existing");
     second.wait_ready();
     assert!(get(second.url(), "k2", true).await.is_some());
+
     // Wait until the end of the watch is counted, and the peer streams are established.
     let canceled = "grpc_server_handled_total{grpc_code=\"Canceled\",grpc_method=\"Watch\",\
                     grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"} 1";
@@ -373,14 +387,15 @@ async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
         }
     })
     .await;
+
     // A paused leader sends no heartbeats.
     first.signal("STOP");
-    tokio::time::sleep(STOPPED).await;
+    tokio::time::sleep(PAUSE).await;
     first.signal("CONT");
-    let late = "\netcd_server_heartbeat_send_failures_total ";
+    let counter = "\netcd_server_heartbeat_send_failures_total ";
     eventually("late heartbeats", async || {
         let (_, text) = page(port(&first), "/metrics").unwrap();
-        let count = text.split_once(late).map(|(_, rest)| rest.to_owned());
+        let count = text.split_once(counter).map(|(_, rest)| rest.to_owned());
         if count.is_some_and(|count| !count.starts_with('0')) {
             Ok(())
         } else {
@@ -388,6 +403,7 @@ async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
         }
     })
     .await;
+
     let (status, text) = page(port(&first), "/metrics").unwrap();
     assert_eq!(status, 200);
     let mut families = parse(&text);
@@ -400,77 +416,91 @@ async fn metrics_of(kind: Kind, names: [&str; 2]) -> BTreeMap<String, Family> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn names_types_labels_and_counts_are_etcds() {
+async fn families_and_counts_match_etcd() {
     let cairn = metrics_of(Kind::Cairn, ["a", "b"]).await;
     let etcd = metrics_of(Kind::Etcd, ["c", "d"]).await;
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     let mut compared = 0;
-    let excused = |name: &str| MISSING.iter().any(|(prefix, _)| name.starts_with(prefix));
+    let is_excused = |name: &str| MISSING.iter().any(|(prefix, _)| name.starts_with(prefix));
     for (name, theirs) in &etcd {
         let Some(ours) = cairn.get(name) else {
-            if !excused(name) {
-                wrong.push(format!("{name} is missing"));
+            if !is_excused(name) {
+                mismatches.push(format!("{name} is missing"));
             }
             continue;
         };
         compared += 1;
+
         if !FAMILIES.iter().any(|(known, _)| known == name) {
-            wrong.push(format!("{name} is not in the table of what there is"));
+            mismatches.push(format!("{name} is not in the table of what there is"));
         }
-        if excused(name) {
-            wrong.push(format!("{name} is there, and in the table of what is not"));
+        if is_excused(name) {
+            mismatches.push(format!("{name} is there, and in the table of what is not"));
         }
         if ours.kind != theirs.kind {
-            wrong.push(format!("{name} is a {}, not a {}", ours.kind, theirs.kind));
+            mismatches.push(format!("{name} is a {}, not a {}", ours.kind, theirs.kind));
         }
-        let (shape, wanted) = (ours.shape(), theirs.shape());
-        if shape != wanted {
-            wrong.push(format!("{name} has {shape:?}, not {wanted:?}"));
+        let shape = ours.shape();
+        let expected_shape = theirs.shape();
+        if shape != expected_shape {
+            mismatches.push(format!("{name} has {shape:?}, not {expected_shape:?}"));
         }
-        if EQUAL.contains(&name.as_str()) {
+
+        if EQUAL_COUNTERS.contains(&name.as_str()) {
             let ours = counts(&ours.values);
             let theirs = counts(&theirs.values);
             if ours != theirs {
-                let differ: Vec<_> = ours
+                let differences: Vec<_> = ours
                     .iter()
                     .filter(|(key, value)| theirs.get(*key) != Some(value))
                     .chain(theirs.iter().filter(|(key, _)| !ours.contains_key(*key)))
                     .collect();
-                let of = |key: &String| (ours.get(key).copied(), theirs.get(key).copied());
-                let differ: Vec<_> = differ.iter().map(|(key, _)| (key, of(key))).collect();
-                wrong.push(format!("{name}: {differ:?} (cairn, etcd)"));
+                let both_values = |key: &String| (ours.get(key).copied(), theirs.get(key).copied());
+                let differences: Vec<_> = differences
+                    .iter()
+                    .map(|(key, _)| (key, both_values(key)))
+                    .collect();
+                mismatches.push(format!("{name}: {differences:?} (cairn, etcd)"));
             }
         }
     }
-    for name in HAPPENED {
+
+    // The tables must agree with what the servers export.
+    for name in TRIGGERED_FAMILIES {
         if !etcd.contains_key(*name) || !cairn.contains_key(*name) {
-            wrong.push(format!("{name} was not compared"));
+            mismatches.push(format!("{name} was not compared"));
         }
     }
+
     for name in cairn.keys() {
-        let etcds = ["etcd_", "grpc_", "os_", "go_", "process_"];
-        let etcds = etcds.iter().any(|prefix| name.starts_with(prefix));
-        if etcds && !etcd.contains_key(name) && !LATE.contains(&name.as_str()) {
-            wrong.push(format!("{name} is none of etcd's"));
+        let etcd_prefixes = ["etcd_", "grpc_", "os_", "go_", "process_"];
+        let is_etcd_name = etcd_prefixes.iter().any(|prefix| name.starts_with(prefix));
+        if is_etcd_name && !etcd.contains_key(name) && !LAZY_FAMILIES.contains(&name.as_str()) {
+            mismatches.push(format!("{name} is none of etcd's"));
         }
     }
+
     for (name, _) in FAMILIES {
-        let late = LATE.contains(name) || NOT_MET.contains(name);
-        let met = cairn.contains_key(*name) && etcd.contains_key(*name);
-        if !late && !met {
-            wrong.push(format!("{name} is in the table and was not met"));
+        let is_optional = LAZY_FAMILIES.contains(name) || UNTRIGGERED_FAMILIES.contains(name);
+        let is_exported = cairn.contains_key(*name) && etcd.contains_key(*name);
+        if !is_optional && !is_exported {
+            mismatches.push(format!("{name} is in the table and was not met"));
         }
-        if NOT_MET.contains(name) && etcd.contains_key(*name) {
-            wrong.push(format!("etcd shows {name} now: its row of NOT_MET can go"));
+        if UNTRIGGERED_FAMILIES.contains(name) && etcd.contains_key(*name) {
+            mismatches.push(format!(
+                "etcd shows {name} now: its row of UNTRIGGERED_FAMILIES can go"
+            ));
         }
     }
+
     for (prefix, _) in MISSING {
         let seen = etcd.keys().any(|name| name.starts_with(prefix));
         if !seen && *prefix != "etcd_server_go_version" {
-            wrong.push(format!("etcd has no {prefix} either: its row can go"));
+            mismatches.push(format!("etcd has no {prefix} either: its row can go"));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
     assert!(compared > 70, "only {compared} families were compared");
     println!("{compared} families of metrics are etcd's");
 }
@@ -484,16 +514,17 @@ fn counts(values: &BTreeMap<String, f64>) -> BTreeMap<String, f64> {
 /// Clients get the same error. etcd's gRPC library cancels such a stream before etcd sees the message, and counts it as
 /// canceled by the client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_that_bring_no_request_are_counted() {
+async fn malformed_stream_messages_are_counted() {
     let folder = tempfile::tempdir().unwrap();
     let [cairn, etcd] = [(Kind::Cairn, "cairn"), (Kind::Etcd, "etcd")].map(|(kind, name)| {
         let folder = folder.path().join(name);
         std::fs::create_dir(&folder).unwrap();
         Server::start(kind, &folder, &[])
     });
-    send_what_is_no_request(etcd.url()).await;
-    send_what_is_no_request(cairn.url()).await;
-    watch_and_leave(cairn.url());
+    send_malformed_stream_messages(etcd.url()).await;
+    send_malformed_stream_messages(cairn.url()).await;
+    watch_and_disconnect(cairn.url());
+
     let name = "etcd_network_server_stream_failures_total";
     let expected = BTreeMap::from(
         ["lease-keepalive", "watch"]
@@ -514,7 +545,7 @@ async fn streams_that_bring_no_request_are_counted() {
 
 /// The series that the alerts and the dashboard of etcd's mixin query: all words in its files that look like server
 /// metrics.
-fn asked_for_by_the_mixin() -> BTreeSet<String> {
+fn mixin_series() -> BTreeSet<String> {
     let mixin = etcd_file("contrib/mixin");
     let mut names = BTreeSet::new();
     for folder in ["alerts", "dashboards"] {
@@ -522,8 +553,10 @@ fn asked_for_by_the_mixin() -> BTreeSet<String> {
             let text = std::fs::read_to_string(entry.unwrap().path()).unwrap();
             let words = text.split(|c: char| !(c.is_ascii_lowercase() || c == '_'));
             let series = words.filter(|word| {
-                let of_server = ["etcd_", "grpc_server_", "process_"];
-                of_server.iter().any(|prefix| word.starts_with(prefix))
+                let server_prefixes = ["etcd_", "grpc_server_", "process_"];
+                server_prefixes
+                    .iter()
+                    .any(|prefix| word.starts_with(prefix))
             });
             // Names of the mixin's own settings.
             let series =
@@ -536,14 +569,15 @@ fn asked_for_by_the_mixin() -> BTreeSet<String> {
 
 /// Every series that the alerts and the dashboard of etcd's mixin query exists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_mixin_finds_all_that_it_asks_for() {
-    let names = asked_for_by_the_mixin();
+async fn mixin_series_all_exist() {
+    let names = mixin_series();
     assert!(names.len() > 15, "{names:?}");
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| {
         Member::new(Kind::Cairn, name).with_flags(vec!["--metrics=extensive".to_owned()])
     });
     let servers = Server::found(folder.path(), &members);
+
     let mut kv = KvClient::new(channel(servers[0].url()));
     for n in 0..20 {
         kv.put(put_request(&format!("k{n}"))).await.unwrap();
@@ -553,11 +587,11 @@ async fn the_mixin_finds_all_that_it_asks_for() {
         let missing: Vec<&String> = names
             .iter()
             .filter(|name| {
-                let begins = |line: &str| {
+                let is_series = |line: &str| {
                     let rest = line.strip_prefix(name.as_str());
                     rest.is_some_and(|rest| rest.starts_with([' ', '{']))
                 };
-                !text.lines().any(begins)
+                !text.lines().any(is_series)
             })
             .collect();
         if missing.is_empty() {
@@ -567,6 +601,7 @@ async fn the_mixin_finds_all_that_it_asks_for() {
         }
     })
     .await;
+
     // The histogram of the slow commit alert also has samples.
     let (_, text) = page(port(&servers[0]), "/metrics").unwrap();
     let families = parse(&text);
@@ -575,30 +610,34 @@ async fn the_mixin_finds_all_that_it_asks_for() {
         "etcd_disk_wal_fsync_duration_seconds",
         "grpc_server_handling_seconds",
     ] {
-        let counted = families[name].values.iter();
-        let counted = counted.filter(|(labels, _)| labels.starts_with("part=_count"));
+        let counted = families[name]
+            .values
+            .iter()
+            .filter(|(labels, _)| labels.starts_with("part=_count"));
         assert!(counted.map(|(_, count)| count).sum::<f64>() > 0.0, "{name}");
     }
 }
 
 /// Requests that fail without a quorum are counted. A membership change is not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_requests_are_failed_proposals() {
+async fn failed_proposals_count_only_client_requests() {
     let folder = tempfile::tempdir().unwrap();
     let mut failed = Vec::new();
     for (kind, names) in [(Kind::Etcd, ["a", "b"]), (Kind::Cairn, ["c", "d"])] {
         let members = names.map(|name| {
-            let loose = "--strict-reconfig-check=false";
-            Member::new(kind, name).with_flags(vec![loose.to_owned()])
+            let not_strict = "--strict-reconfig-check=false";
+            Member::new(kind, name).with_flags(vec![not_strict.to_owned()])
         });
         let mut servers = Server::found(folder.path(), &members);
+
         // Members propose the cluster and storage versions by themselves.
         eventually("the versions are noted", async || {
             let (_, versions) = page(port(&servers[0]), "/version").unwrap();
-            let noted = versions.contains(r#""storage":"3.7.0""#);
-            noted.then_some(()).ok_or(versions)
+            let is_stored = versions.contains(r#""storage":"3.7.0""#);
+            is_stored.then_some(()).ok_or(versions)
         })
         .await;
+
         servers[1].kill();
         let url = servers[0].url();
         // A proposal that raft accepted is lost with its leader. Without a leader, raft accepts none.
@@ -607,14 +646,18 @@ async fn only_requests_are_failed_proposals() {
             leader => Err(leader),
         })
         .await;
-        let put = KvClient::new(channel(url)).put(put_request("a")).await;
-        let put = put.unwrap_err();
+
+        let put = KvClient::new(channel(url))
+            .put(put_request("a"))
+            .await
+            .unwrap_err();
         let add = MemberAddRequest {
             peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()],
             is_learner: true,
         };
         let add = ClusterClient::new(channel(url)).member_add(add).await;
         assert!(add.is_err());
+
         let (_, text) = page(port(&servers[0]), "/metrics").unwrap();
         let metrics = parse(&text);
         let counted = metrics["etcd_server_proposals_failed_total"].values.clone();
@@ -642,6 +685,7 @@ async fn use_auth(url: &str) {
         ..AuthUserChangePasswordRequest::default()
     };
     auth.user_change_password(change).await.unwrap();
+
     let add = AuthRoleAddRequest { name: role() };
     auth.role_add(add).await.unwrap();
     let grant = AuthRoleGrantPermissionRequest {
@@ -661,6 +705,7 @@ async fn use_auth(url: &str) {
         ..AuthRoleRevokePermissionRequest::default()
     };
     auth.role_revoke_permission(revoke).await.unwrap();
+
     for role in ["r", "root"] {
         let grant = AuthUserGrantRoleRequest {
             user: user(),
@@ -678,6 +723,7 @@ async fn use_auth(url: &str) {
     auth.user_revoke_role(revoke).await.unwrap();
     let delete = AuthRoleDeleteRequest { role: role() };
     auth.role_delete(delete).await.unwrap();
+
     auth.auth_status(AuthStatusRequest {}).await.unwrap();
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
     let login = AuthenticateRequest {
@@ -690,6 +736,7 @@ async fn use_auth(url: &str) {
         .metadata_mut()
         .insert("token", token.parse().unwrap());
     auth.auth_disable(disable).await.unwrap();
+
     let delete = AuthUserDeleteRequest { name: user() };
     auth.user_delete(delete).await.unwrap();
     let alarm = AlarmRequest::default();
@@ -707,16 +754,18 @@ async fn series_of(kind: Kind, names: [&str; 2]) -> BTreeSet<String> {
     let first = Server::found(folder.path(), &members[..1]);
     let url = first[0].url();
     use_auth(url).await;
+
     let mut cluster = ClusterClient::new(channel(url));
     let add = MemberAddRequest {
         peer_ur_ls: vec![members[1].peer_url().to_owned()],
         is_learner: true,
     };
     let added = cluster.member_add(add).await.unwrap().into_inner();
-    let other = added.member.unwrap().id;
+    let other_id = added.member.unwrap().id;
     let mut second = members[1].launch(folder.path(), &[&members[0], &members[1]], "existing");
     second.wait_ready();
-    let own = status(url).await.header.unwrap().member_id;
+
+    let own_id = status(url).await.header.unwrap().member_id;
     eventually("both ways are measured", async || {
         let (_, text) = page(port(&first[0]), "/metrics").unwrap();
         let measured = text.contains("etcd_network_peer_received_bytes_total{")
@@ -724,33 +773,36 @@ async fn series_of(kind: Kind, names: [&str; 2]) -> BTreeSet<String> {
         measured.then_some(()).ok_or(text)
     })
     .await;
+
     cluster
-        .member_remove(MemberRemoveRequest { id: other })
+        .member_remove(MemberRemoveRequest { id: other_id })
         .await
         .unwrap();
-    let gone = ["known", "active"].map(|which| {
-        format!("etcd_network_{which}_peers{{Local=\"{own:x}\",Remote=\"{other:x}\"}} 0")
+    let removed_peer_lines = ["known", "active"].map(|which| {
+        format!("etcd_network_{which}_peers{{Local=\"{own_id:x}\",Remote=\"{other_id:x}\"}} 0")
     });
     let text = eventually("the member is gone", async || {
         let (_, text) = page(port(&first[0]), "/metrics").unwrap();
-        if gone.iter().all(|line| text.contains(line)) {
+        if removed_peer_lines.iter().all(|line| text.contains(line)) {
             Ok(text)
         } else {
             Err(text)
         }
     })
     .await;
+
     let mut series = BTreeSet::new();
     for (name, family) in parse(&text) {
         for labels in family.values.keys() {
-            let labels = labels.split(',');
-            let labels = labels.filter(|one| !one.starts_with("le=") && !one.starts_with("part="));
-            let labels: Vec<&str> = labels.filter(|label| !label.is_empty()).collect();
-            let labels = labels.join(",");
-            let labels = labels.replace(&format!("{own:x}"), "own");
+            let labels: Vec<&str> = labels
+                .split(',')
+                .filter(|label| !label.starts_with("le=") && !label.starts_with("part="))
+                .filter(|label| !label.is_empty())
+                .collect();
+            let labels = labels.join(",").replace(&format!("{own_id:x}"), "own");
             series.insert(format!(
                 "{name}{{{}}}",
-                labels.replace(&format!("{other:x}"), "other")
+                labels.replace(&format!("{other_id:x}"), "other")
             ));
         }
     }
@@ -759,10 +811,10 @@ async fn series_of(kind: Kind, names: [&str; 2]) -> BTreeSet<String> {
 
 /// Dashboards sum over series, so Cairn must have every series that etcd has.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_same_requests_leave_the_same_series() {
+async fn same_requests_export_same_series() {
     let cairn = series_of(Kind::Cairn, ["a", "b"]).await;
     let etcd = series_of(Kind::Etcd, ["c", "d"]).await;
-    let compared = |series: &String| {
+    let is_compared = |series: &String| {
         let (name, _) = series.split_once('{').unwrap();
         let is_missing = MISSING.iter().any(|(prefix, _)| name.starts_with(prefix));
         // etcd attributes stream heartbeats to member 0. It has one series for each status code, and some series only
@@ -770,22 +822,24 @@ async fn the_same_requests_leave_the_same_series() {
         !is_missing
             && !series.contains("From=\"0\"")
             && !name.starts_with("grpc_server_")
-            && !LATE.contains(&name)
+            && !LAZY_FAMILIES.contains(&name)
     };
-    let only = |one: &BTreeSet<String>, other: &BTreeSet<String>| -> Vec<String> {
-        one.difference(other)
-            .filter(|series| compared(series))
+
+    let only_in_first = |first: &BTreeSet<String>, second: &BTreeSet<String>| -> Vec<String> {
+        first
+            .difference(second)
+            .filter(|series| is_compared(series))
             .cloned()
             .collect()
     };
-    let missing = only(&etcd, &cairn);
+
+    let missing = only_in_first(&etcd, &cairn);
     assert!(missing.is_empty(), "missing here: {missing:#?}");
-    let more = only(&cairn, &etcd);
-    let more: Vec<&String> = more
-        .iter()
+    let extra: Vec<String> = only_in_first(&cairn, &etcd)
+        .into_iter()
         .filter(|series| series.starts_with("etcd_"))
         .collect();
-    assert!(more.is_empty(), "not in etcd: {more:#?}");
+    assert!(extra.is_empty(), "not in etcd: {extra:#?}");
     let requests = cairn.iter().filter(|series| series.contains("type=\"Auth"));
     assert!(requests.count() >= 17, "{cairn:#?}");
 }

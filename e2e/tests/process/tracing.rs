@@ -34,17 +34,17 @@ struct Caller {
 }
 
 /// The span of the test in each trace.
-const CALLER: u64 = 0x00f0_67aa_0ba9_02b7;
+const CALLER_SPAN_ID: u64 = 0x00f0_67aa_0ba9_02b7;
 
 impl Caller {
-    fn ask<T>(&self, message: T) -> Request<T> {
-        self.ask_as(message, true)
+    fn traced<T>(&self, message: T) -> Request<T> {
+        self.traced_with(message, true)
     }
 
-    fn ask_as<T>(&self, message: T, sampled: bool) -> Request<T> {
+    fn traced_with<T>(&self, message: T, sampled: bool) -> Request<T> {
         let trace = self.traces.fetch_add(1, Ordering::Relaxed) + 1;
         let flags = u8::from(sampled);
-        let parent = format!("00-{trace:032x}-{CALLER:016x}-{flags:02x}");
+        let parent = format!("00-{trace:032x}-{CALLER_SPAN_ID:016x}-{flags:02x}");
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
         metadata.insert("traceparent", parent.parse().unwrap());
@@ -54,7 +54,7 @@ impl Caller {
 
 /// The parts of a span that must be equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Seen {
+struct ComparableSpan {
     name: String,
     parent: String,
     kind: SpanKind,
@@ -82,7 +82,7 @@ fn text(value: &KeyValue) -> (String, String) {
 }
 
 /// The spans of each trace, in the order of their names.
-fn spans(resources: &[ResourceSpans]) -> BTreeMap<Vec<u8>, Vec<Seen>> {
+fn spans(resources: &[ResourceSpans]) -> BTreeMap<Vec<u8>, Vec<ComparableSpan>> {
     let scopes = resources.iter().flat_map(|resource| &resource.scope_spans);
     let all: Vec<(String, &Span)> = scopes
         .flat_map(|scope| {
@@ -90,29 +90,35 @@ fn spans(resources: &[ResourceSpans]) -> BTreeMap<Vec<u8>, Vec<Seen>> {
             scope.spans.iter().map(move |span| (name.clone(), span))
         })
         .collect();
+
     let name_of = |id: &[u8]| {
         let known = all.iter().find(|(_, span)| span.span_id == id);
         match known {
             Some((_, span)) => span.name.clone(),
-            None if id == CALLER.to_be_bytes() => "the caller".to_owned(),
+            None if id == CALLER_SPAN_ID.to_be_bytes() => "the caller".to_owned(),
             None => format!("{id:?}"),
         }
     };
-    let mut traces: BTreeMap<Vec<u8>, Vec<Seen>> = BTreeMap::new();
+
+    let mut traces: BTreeMap<Vec<u8>, Vec<ComparableSpan>> = BTreeMap::new();
     for (scope, span) in &all {
         assert!(span.end_time_unix_nano >= span.start_time_unix_nano);
         let status = span.status.clone().unwrap_or_default();
-        traces.entry(span.trace_id.clone()).or_default().push(Seen {
-            name: span.name.clone(),
-            parent: name_of(&span.parent_span_id),
-            kind: span.kind(),
-            scope: scope.clone(),
-            attributes: span.attributes.iter().map(text).collect(),
-            events: span.events.iter().map(|event| event.name.clone()).collect(),
-            status: (status.code, status.message),
-            flags: span.flags,
-        });
+        traces
+            .entry(span.trace_id.clone())
+            .or_default()
+            .push(ComparableSpan {
+                name: span.name.clone(),
+                parent: name_of(&span.parent_span_id),
+                kind: span.kind(),
+                scope: scope.clone(),
+                attributes: span.attributes.iter().map(text).collect(),
+                events: span.events.iter().map(|event| event.name.clone()).collect(),
+                status: (status.code, status.message),
+                flags: span.flags,
+            });
     }
+
     for trace in traces.values_mut() {
         trace.sort();
     }
@@ -134,12 +140,13 @@ fn range(key: &str) -> RangeRequest {
     }
 }
 
-async fn keys(url: &str, caller: &Caller) {
+async fn send_key_requests(url: &str, caller: &Caller) {
     let mut kv = KvClient::new(channel(url));
-    kv.put(caller.ask(put("k"))).await.unwrap();
-    kv.put(caller.ask_as(put("k"), false)).await.unwrap();
-    kv.put(caller.ask(put(""))).await.unwrap_err();
-    kv.range(caller.ask(range("k"))).await.unwrap();
+    kv.put(caller.traced(put("k"))).await.unwrap();
+    kv.put(caller.traced_with(put("k"), false)).await.unwrap();
+    kv.put(caller.traced(put(""))).await.unwrap_err();
+
+    kv.range(caller.traced(range("k"))).await.unwrap();
     let future = RangeRequest {
         range_end: "z".into(),
         revision: 100,
@@ -147,11 +154,12 @@ async fn keys(url: &str, caller: &Caller) {
         keys_only: true,
         ..range("k")
     };
-    kv.range(caller.ask(future)).await.unwrap_err();
-    let stream = kv.range_stream(caller.ask(range("k"))).await.unwrap();
-    let pieces: Vec<_> = stream.into_inner().collect().await;
-    assert_eq!(pieces.len(), 1);
-    let of = |operation| RequestOp {
+    kv.range(caller.traced(future)).await.unwrap_err();
+    let stream = kv.range_stream(caller.traced(range("k"))).await.unwrap();
+    let chunks: Vec<_> = stream.into_inner().collect().await;
+    assert_eq!(chunks.len(), 1);
+
+    let op = |operation| RequestOp {
         request: Some(operation),
     };
     let written = TxnRequest {
@@ -159,82 +167,92 @@ async fn keys(url: &str, caller: &Caller) {
             key: "k".into(),
             ..Compare::default()
         }],
-        success: vec![of(Operation::RequestPut(put("t")))],
-        failure: vec![of(Operation::RequestRange(range("u")))],
+        success: vec![op(Operation::RequestPut(put("t")))],
+        failure: vec![op(Operation::RequestRange(range("u")))],
     };
-    kv.txn(caller.ask(written)).await.unwrap();
+    kv.txn(caller.traced(written)).await.unwrap();
     let read = TxnRequest {
-        success: vec![of(Operation::RequestRange(range("u")))],
+        success: vec![op(Operation::RequestRange(range("u")))],
         ..TxnRequest::default()
     };
-    kv.txn(caller.ask(read)).await.unwrap();
+    kv.txn(caller.traced(read)).await.unwrap();
+
     let delete = DeleteRangeRequest {
         key: "k".into(),
         range_end: "l".into(),
         ..DeleteRangeRequest::default()
     };
-    kv.delete_range(caller.ask(delete)).await.unwrap();
+    kv.delete_range(caller.traced(delete)).await.unwrap();
     let compact = CompactionRequest {
         revision: 2,
         physical: true,
     };
-    kv.compact(caller.ask(compact)).await.unwrap();
-    kv.compact(caller.ask(compact)).await.unwrap_err();
+    kv.compact(caller.traced(compact)).await.unwrap();
+    kv.compact(caller.traced(compact)).await.unwrap_err();
 }
 
-async fn leases(url: &str, caller: &Caller) {
+async fn send_lease_requests(url: &str, caller: &Caller) {
     let mut leases = LeaseClient::new(channel(url));
     let grant = LeaseGrantRequest { id: 7, ttl: 100 };
-    leases.lease_grant(caller.ask(grant)).await.unwrap();
+    leases.lease_grant(caller.traced(grant)).await.unwrap();
     let renewals = tokio_stream::iter([LeaseKeepAliveRequest { id: 7 }; 2]);
-    let renewed = leases.lease_keep_alive(caller.ask(renewals)).await;
-    let renewed: Vec<_> = renewed.unwrap().into_inner().collect().await;
+    let renewed: Vec<_> = leases
+        .lease_keep_alive(caller.traced(renewals))
+        .await
+        .unwrap()
+        .into_inner()
+        .collect()
+        .await;
     assert_eq!(renewed.len(), 2);
     let revoke = LeaseRevokeRequest { id: 7 };
-    leases.lease_revoke(caller.ask(revoke)).await.unwrap();
-    leases.lease_revoke(caller.ask(revoke)).await.unwrap_err();
+    leases.lease_revoke(caller.traced(revoke)).await.unwrap();
+    leases
+        .lease_revoke(caller.traced(revoke))
+        .await
+        .unwrap_err();
     let mut auth = AuthClient::new(channel(url));
-    auth.auth_status(caller.ask(AuthStatusRequest {}))
+    auth.auth_status(caller.traced(AuthStatusRequest {}))
         .await
         .unwrap();
 }
 
 /// Two watchers: one is cancelled, one ends with its stream.
-async fn watchers(url: &str, caller: &Caller) {
-    let of = |union| WatchRequest {
+async fn send_watch_requests(url: &str, caller: &Caller) {
+    let request = |union| WatchRequest {
         request_union: Some(union),
     };
     let create = |end: &str| {
-        of(RequestUnion::CreateRequest(WatchCreateRequest {
+        request(RequestUnion::CreateRequest(WatchCreateRequest {
             key: "w".into(),
             range_end: end.to_owned().into(),
             prev_kv: true,
             ..WatchCreateRequest::default()
         }))
     };
-    let cancel = of(RequestUnion::CancelRequest(WatchCancelRequest {
+    let cancel = request(RequestUnion::CancelRequest(WatchCancelRequest {
         watch_id: 0,
     }));
-    let requests = tokio_stream::iter([create(""), create("\0"), cancel]);
-    let requests = requests.chain(tokio_stream::pending());
+
+    let requests =
+        tokio_stream::iter([create(""), create("\0"), cancel]).chain(tokio_stream::pending());
     let mut watch = WatchClient::new(channel(url));
-    let answers = watch.watch(caller.ask(requests)).await.unwrap();
+    let responses = watch.watch(caller.traced(requests)).await.unwrap();
     // Created twice, cancelled once; then the client goes away.
-    let answers: Vec<_> = answers.into_inner().take(3).collect().await;
-    assert!(answers.iter().all(Result::is_ok), "{answers:?}");
+    let responses: Vec<_> = responses.into_inner().take(3).collect().await;
+    assert!(responses.iter().all(Result::is_ok), "{responses:?}");
 }
 
-fn start(kind: Kind, folder: &Path, port: u16, more: &[&str]) -> Server {
+fn start(kind: Kind, folder: &Path, port: u16, extra_flags: &[&str]) -> Server {
     let folder = folder.join(format!("{kind:?}"));
     std::fs::create_dir_all(&folder).unwrap();
     let address = format!("--distributed-tracing-address=127.0.0.1:{port}");
     let mut flags = vec!["--enable-distributed-tracing", &address];
-    flags.extend(more);
+    flags.extend(extra_flags);
     Server::start(kind, &folder, &flags)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn spans_are_those_of_etcd() {
+async fn spans_match_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let mut both = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
@@ -249,25 +267,28 @@ async fn spans_are_those_of_etcd() {
                 "--distributed-tracing-instance-id=one",
             ],
         );
+
         let caller = Caller::default();
-        keys(server.url(), &caller).await;
-        leases(server.url(), &caller).await;
-        watchers(server.url(), &caller).await;
+        send_key_requests(server.url(), &caller).await;
+        send_lease_requests(server.url(), &caller).await;
+        send_watch_requests(server.url(), &caller).await;
         // The server flushes its last spans. etcd then kills itself with the same signal.
         server.stop();
         serving.abort();
+
         let resources = collector.take();
-        let from: Vec<Resource> = resources
+        let resource_list: Vec<Resource> = resources
             .iter()
-            .filter_map(|of| of.resource.clone())
+            .filter_map(|batch| batch.resource.clone())
             .collect();
-        let from = from[0].attributes.iter().map(text);
-        both.push((from.collect::<BTreeMap<_, _>>(), spans(&resources)));
+        let attributes = resource_list[0].attributes.iter().map(text);
+        both.push((attributes.collect::<BTreeMap<_, _>>(), spans(&resources)));
     }
-    let [(etcds, etcd), (cairns, cairn)] = &both[..] else {
+
+    let [(etcd_resource, etcd), (cairn_resource, cairn)] = &both[..] else {
         panic!("both")
     };
-    assert_eq!(cairns, etcds);
+    assert_eq!(cairn_resource, etcd_resource);
     for (trace, expected) in etcd {
         assert_eq!(cairn.get(trace), Some(expected), "{trace:?}");
     }
@@ -275,18 +296,16 @@ async fn spans_are_those_of_etcd() {
 }
 
 /// The log messages for a failed export of spans, and for the recovery.
-const LOST: &str = "could not send spans to the collector";
-const FOUND: &str = "the collector takes spans again";
+const EXPORT_FAILED: &str = "could not send spans to the collector";
+const EXPORT_RECOVERED: &str = "the collector takes spans again";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_collector_may_be_away() {
+async fn export_recovers_when_collector_returns() {
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("log");
     let [client, peer, port] = [free_port(), free_port(), free_port()];
-    let (client, peer) = (
-        format!("http://127.0.0.1:{client}"),
-        format!("http://127.0.0.1:{peer}"),
-    );
+    let client = format!("http://127.0.0.1:{client}");
+    let peer = format!("http://127.0.0.1:{peer}");
     let flags = [
         format!("--data-dir={}", folder.path().join("data").display()),
         format!("--listen-client-urls={client}"),
@@ -298,26 +317,36 @@ async fn a_collector_may_be_away() {
         format!("--distributed-tracing-address=127.0.0.1:{port}"),
         "--distributed-tracing-sampling-rate=1000000".to_owned(),
     ];
+
     // OpenTelemetry's own variable: export batches early.
-    let soon = [("OTEL_BSP_SCHEDULE_DELAY", "50")];
-    let mut server = Process::cairn(&log, &flags, &soon);
+    let short_delay = [("OTEL_BSP_SCHEDULE_DELAY", "50")];
+    let mut server = Process::cairn(&log, &flags, &short_delay);
     server.wait_for("ready to serve client requests");
+
     // Many batches fail, and only one failure is logged.
     for n in 0..20 {
         e2e::client::put(&client, &format!("k{n}"), "v").await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    server.wait_for(LOST);
+    server.wait_for(EXPORT_FAILED);
+
     let (collector, serving) = Collector::serve(port).await.unwrap();
     eventually("spans", async || {
         e2e::client::put(&client, "k", "v").await;
-        let seen = spans(&collector.seen());
-        let put = seen.into_values().flatten();
-        let mut put = put.filter(|span| span.name == "etcdserverpb.KV/Put");
+        let seen = spans(&collector.spans());
+        let mut put = seen
+            .into_values()
+            .flatten()
+            .filter(|span| span.name == "etcdserverpb.KV/Put");
         put.next().ok_or("none")
     })
     .await;
-    server.wait_for(FOUND);
-    assert_eq!(server.log().matches(LOST).count(), 1, "{}", server.log());
+    server.wait_for(EXPORT_RECOVERED);
+    assert_eq!(
+        server.log().matches(EXPORT_FAILED).count(),
+        1,
+        "{}",
+        server.log()
+    );
     serving.abort();
 }

@@ -14,9 +14,9 @@ use tokio::{task::JoinSet, time::Interval};
 
 use crate::{
     Figure,
+    cluster::{Cluster, VALUE_BYTES, half_random_put},
     report::{Report, median},
-    side::{Side, VALUE, half_random_put},
-    work::{self, Work},
+    workload::{self, Workload},
 };
 
 /// Bytes of a value in the large store, about as in Kubernetes.
@@ -57,19 +57,20 @@ impl Workspace {
         let mut command = Command::new(program);
         command.current_dir(&self.0);
         let arguments: Vec<&str> = arguments.split(' ').collect();
-        Process::of(command, &self.0.path().join("log"), &arguments, &[])
+
+        Process::spawn(command, &self.0.path().join("log"), &arguments, &[])
     }
 
-    fn spawn_archiver(&self, side: &Side) -> Process {
+    fn spawn_archiver(&self, cluster: &Cluster) -> Process {
         let arguments = format!(
             "backup run {ARCHIVE} --verify=false --endpoints={}",
-            side.url()
+            cluster.url()
         );
         self.spawn(&program(Kind::Cairn), &arguments)
     }
 
-    fn start_archiver(&self, side: &Side) -> Process {
-        let mut archiver = self.spawn_archiver(side);
+    fn start_archiver(&self, cluster: &Cluster) -> Process {
+        let mut archiver = self.spawn_archiver(cluster);
         archiver.wait_for("archived a base");
         archiver
     }
@@ -83,6 +84,7 @@ impl Workspace {
             peak = process.peak_mib().unwrap_or(peak);
             std::thread::sleep(POLL_INTERVAL);
         }
+
         let seconds = began.elapsed().as_secs_f64();
         assert!(process.wait_end().success(), "{}", process.log());
         let restored = self.0.path().join("restored");
@@ -109,7 +111,7 @@ impl SteadyLoad {
     }
 
     /// Starts the next transaction when it is due.
-    async fn write(&mut self, side: &Side, prefix: &str, first_key: u64) {
+    async fn write(&mut self, cluster: &Cluster, prefix: &str, first_key: u64) {
         self.ticks.tick().await;
         if self.in_flight.len() == LOAD_IN_FLIGHT {
             self.in_flight.join_next().await.unwrap().unwrap();
@@ -125,7 +127,7 @@ impl SteadyLoad {
             success: puts.collect(),
             ..TxnRequest::default()
         };
-        let mut kv = side.kv(0);
+        let mut kv = cluster.kv(0);
         self.in_flight
             .spawn(async move { drop(kv.txn(request).await.unwrap()) });
     }
@@ -141,7 +143,8 @@ pub async fn measure_commands(report: &mut Report, megabytes: u64) {
     report.print(&format!(
         "{keys} keys with {megabytes} MB of values; each command runs once"
     ));
-    let mut row = |name: &str, (seconds, peak): (f64, f64)| {
+
+    let mut print_row = |name: &str, (seconds, peak): (f64, f64)| {
         let speed = megabytes as f64 / seconds;
         report.print(&format!(
             "{name:<36} {seconds:>7.1} s {speed:>6.0} MB/s {peak:>6.0} MiB"
@@ -149,18 +152,21 @@ pub async fn measure_commands(report: &mut Report, megabytes: u64) {
         peak
     };
 
-    let (workspace, cairn) = (Workspace::new(), program(Kind::Cairn));
-    let side = Side::start(Kind::Cairn, 1, LARGE_VALUE).await;
-    let mut archiver = workspace.start_archiver(&side);
+    let workspace = Workspace::new();
+    let cairn = program(Kind::Cairn);
+    let cluster = Cluster::start(Kind::Cairn, 1, LARGE_VALUE).await;
+    let mut archiver = workspace.start_archiver(&cluster);
+
     let began = Instant::now();
     let mut load = SteadyLoad::new(FILL_BYTES_PER_SECOND);
     for first_key in (0..keys).step_by(LOAD_PUTS) {
-        load.write(&side, "many/", first_key).await;
+        load.write(&cluster, "many/", first_key).await;
     }
     load.in_flight.join_all().await;
     let seconds = began.elapsed().as_secs_f64();
+
     tokio::time::sleep(ARCHIVER_LAG).await;
-    let archiving = row(
+    let archiving_mib = print_row(
         "cairn backup run, during the fill",
         (seconds, archiver.peak_mib().unwrap()),
     );
@@ -171,49 +177,48 @@ pub async fn measure_commands(report: &mut Report, megabytes: u64) {
 
     let backup =
         |arguments: &str| workspace.measure(&cairn, &format!("backup {arguments} {ARCHIVE}"));
-    row(
+    print_row(
         "cairn backup restore, from the log",
         backup("restore --data-dir=restored"),
     );
-    let base = row(
+    let base_mib = print_row(
         "cairn backup now",
-        backup(&format!("now --endpoints={}", side.url())),
+        backup(&format!("now --endpoints={}", cluster.url())),
     );
-    row(
+    print_row(
         "cairn backup restore, from a base",
         backup("restore --data-dir=restored"),
     );
-    let verifying = row("cairn backup verify", backup("verify"));
+    let verifying_mib = print_row("cairn backup verify", backup("verify"));
     // A snapshot is twice as large as its values. What is no longer needed is deleted early, to save disk space.
     drop(workspace);
 
     let workspace = Workspace::new();
-    let save = |side: &Side| format!("snapshot save saved.db --endpoints={}", side.url());
+    let save = |cluster: &Cluster| format!("snapshot save saved.db --endpoints={}", cluster.url());
     let restore = "snapshot restore saved.db --data-dir=restored";
-    row(
+    print_row(
         "cairn snapshot save",
-        workspace.measure(&cairn, &save(&side)),
+        workspace.measure(&cairn, &save(&cluster)),
     );
-    row("cairn snapshot restore", workspace.measure(&cairn, restore));
+    print_row("cairn snapshot restore", workspace.measure(&cairn, restore));
+
     drop(workspace);
-    let loaded = measure_base_under_load(&side).await;
-    let under_load = row(
+    let loaded = measure_base_under_load(&cluster).await;
+    let under_load_mib = print_row(
         "a base of backup run, under load",
         (loaded.seconds, loaded.peak_mib),
     );
-    drop(side);
+    drop(cluster);
 
-    let (side, workspace) = (
-        Side::start(Kind::Etcd, 1, LARGE_VALUE).await,
-        Workspace::new(),
-    );
-    side.fill_with("many/", keys, half_random_put).await;
-    row(
+    let cluster = Cluster::start(Kind::Etcd, 1, LARGE_VALUE).await;
+    let workspace = Workspace::new();
+    cluster.fill_with("many/", keys, half_random_put).await;
+    print_row(
         "etcdctl snapshot save, of etcd",
-        workspace.measure(&tool("etcdctl"), &save(&side)),
+        workspace.measure(&tool("etcdctl"), &save(&cluster)),
     );
-    drop(side);
-    row(
+    drop(cluster);
+    print_row(
         "etcdutl snapshot restore",
         workspace.measure(&tool("etcdutl"), restore),
     );
@@ -223,13 +228,13 @@ pub async fn measure_commands(report: &mut Report, megabytes: u64) {
         loaded.megabytes_per_second, loaded.gaps
     ));
     report.check_limit("gaps under load", loaded.gaps as f64, 0.0);
-    let archiving = archiving.max(base).max(under_load);
-    report.check_limit("MiB while archiving", archiving, MAX_ARCHIVING_MIB);
-    report.check_limit("MiB while verifying", verifying, MAX_VERIFYING_MIB);
+    let archiving_mib = archiving_mib.max(base_mib).max(under_load_mib);
+    report.check_limit("MiB while archiving", archiving_mib, MAX_ARCHIVING_MIB);
+    report.check_limit("MiB while verifying", verifying_mib, MAX_VERIFYING_MIB);
 }
 
 /// The result of an archiver under write load.
-struct Loaded {
+struct BaseUnderLoad {
     seconds: f64,
     peak_mib: f64,
     megabytes_per_second: f64,
@@ -238,20 +243,23 @@ struct Loaded {
 
 /// Starts an archiver under a steady load and waits for its first base. The archiver must keep up with the log
 /// meanwhile.
-async fn measure_base_under_load(side: &Side) -> Loaded {
+async fn measure_base_under_load(cluster: &Cluster) -> BaseUnderLoad {
     let workspace = Workspace::new();
-    let mut archiver = workspace.spawn_archiver(side);
+    let mut archiver = workspace.spawn_archiver(cluster);
     let mut load = SteadyLoad::new(LOAD_BYTES_PER_SECOND);
-    let (began, mut written) = (Instant::now(), 0);
+
+    let began = Instant::now();
+    let mut written = 0;
     while !archiver.log().contains("archived a base") {
         assert!(archiver.is_running(), "{}", archiver.log());
-        load.write(side, "load/", 0).await;
+        load.write(cluster, "load/", 0).await;
         written += LOAD_TXN_BYTES;
     }
     load.in_flight.join_all().await;
+
     let seconds = began.elapsed().as_secs_f64();
     tokio::time::sleep(ARCHIVER_LAG).await;
-    Loaded {
+    BaseUnderLoad {
         seconds,
         peak_mib: archiver.peak_mib().unwrap(),
         megabytes_per_second: written as f64 / 1e6 / seconds,
@@ -261,15 +269,18 @@ async fn measure_base_under_load(side: &Side) -> Loaded {
 
 /// Measures puts on two members in turns. One of them has an archiver.
 pub async fn measure_leader(report: &mut Report, rounds: u64, time: Duration) {
-    let start = || Side::start(Kind::Cairn, 1, VALUE);
-    let (sides, workspace) = ([start().await, start().await], Workspace::new());
-    let _archiver = workspace.start_archiver(&sides[1]);
+    let start = || Cluster::start(Kind::Cairn, 1, VALUE_BYTES);
+    let clusters = [start().await, start().await];
+    let workspace = Workspace::new();
+    let _archiver = workspace.start_archiver(&clusters[1]);
+
     let mut turns = [Vec::new(), Vec::new()];
     for round in 0..rounds {
-        for at in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
-            turns[at].push(work::turn(&sides[at], Work::Put, 256, time).await);
+        for index in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
+            turns[index].push(workload::turn(&clusters[index], Workload::Put, 256, time).await);
         }
     }
+
     let mut compare = |name: &str, figure: Figure| {
         let [without, with] = turns
             .each_ref()
@@ -278,6 +289,7 @@ pub async fn measure_leader(report: &mut Report, rounds: u64, time: Duration) {
         report.print(&format!("put-256, {name:<8} {without:>9.1} without an archiver {with:>9.1} with one {ratio:>6.2}"));
         ratio
     };
+
     compare("per s", |turn| turn.per_second);
     compare("p99 ms", |turn| turn.p99_millis);
     let cpu = compare("cpu us", |turn| turn.cpu_micros);
@@ -289,7 +301,7 @@ pub async fn measure_leader(report: &mut Report, rounds: u64, time: Duration) {
 }
 
 /// Reports whether all limits are met.
-pub fn verdict(report: &mut Report) -> bool {
+pub fn print_verdict(report: &mut Report) -> bool {
     report.conclude(&format!(
         "at most {MAX_ARCHIVING_MIB} MiB to archive, {MAX_VERIFYING_MIB} MiB to verify, and {MAX_LEADER_CPU_RATIO} times the leader's CPU per put"
     ))

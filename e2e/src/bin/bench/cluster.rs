@@ -20,11 +20,12 @@ use tonic::transport::{Channel, Endpoint};
 use crate::threads::Threads;
 
 /// Bytes of a value, as in the figures of etcd's own reports.
-pub const VALUE: usize = 256;
-/// A server is idle when it uses less than this share of a core for this long.
-const IDLE: (f64, Duration) = (0.1, Duration::from_millis(500));
+pub const VALUE_BYTES: usize = 256;
+/// A server is idle when it uses less than this share of a core during [`IDLE_WINDOW`].
+const IDLE_CPU_SHARE: f64 = 0.1;
+const IDLE_WINDOW: Duration = Duration::from_millis(500);
 /// Timeout for a server to become idle.
-const SETTLE: Duration = Duration::from_secs(300);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Connections of the client until a line sets its own number.
 const CONNECTIONS: usize = 8;
 /// Puts per transaction when filling the store. etcd allows 128.
@@ -33,14 +34,16 @@ const FILL_PUTS: u64 = 100;
 const FILL_CLIENTS: usize = 32;
 const QUOTA: &str = "--quota-backend-bytes=32000000000";
 /// Maximum size of a response, in bytes.
-pub const MAX_ANSWER: usize = 64 << 20;
+pub const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Timeout for the first response of a new cluster.
-const FIRST_ANSWER: Duration = Duration::from_secs(60);
-const RETRY: Duration = Duration::from_millis(50);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The field of `/proc/PID/stat` with the resident pages.
+const STAT_RSS: usize = 21;
 const PAGE_BYTES: f64 = 4096.0;
 
 /// One member or one cluster.
-pub struct Side {
+pub struct Cluster {
     kind: Kind,
     members: Vec<Member>,
     servers: Vec<Server>,
@@ -53,18 +56,18 @@ pub struct Side {
     folder: tempfile::TempDir,
 }
 
-impl Side {
+impl Cluster {
     /// Starts `members` members and waits until they respond. Values have `value` bytes.
     pub async fn start(kind: Kind, members: usize, value: usize) -> Self {
         Self::start_with(kind, members, value, &[]).await
     }
 
-    /// Like [`Side::start`], with more flags.
+    /// Like [`Cluster::start`], with more flags.
     pub async fn start_with(kind: Kind, members: usize, value: usize, flags: &[String]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let members: Vec<Member> = (0..members).map(|n| member(kind, n, flags)).collect();
         let servers = Server::found(folder.path(), &members);
-        let mut side = Self {
+        let mut cluster = Self {
             kind,
             members,
             servers,
@@ -73,8 +76,8 @@ impl Side {
             urls: Vec::new(),
             folder,
         };
-        side.connect(CONNECTIONS).await;
-        side
+        cluster.connect(CONNECTIONS).await;
+        cluster
     }
 
     /// Puts keys under a prefix, as fast as possible.
@@ -82,7 +85,7 @@ impl Side {
         self.fill_with(prefix, keys, put).await;
     }
 
-    /// Like [`Side::fill`], with the requests that `put` creates from prefix, key and size.
+    /// Like [`Cluster::fill`], with the requests that `put` creates from prefix, key and size.
     pub async fn fill_with(
         &self,
         prefix: &str,
@@ -93,7 +96,8 @@ impl Side {
         let mut tasks = tokio::task::JoinSet::new();
         for client in 0..FILL_CLIENTS {
             let mut kv = self.kv(client);
-            let (next, prefix) = (Arc::clone(&next), prefix.to_owned());
+            let next = Arc::clone(&next);
+            let prefix = prefix.to_owned();
             let value = self.value;
             tasks.spawn(async move {
                 loop {
@@ -112,6 +116,7 @@ impl Side {
                 }
             });
         }
+
         // A task that failed ends the run here.
         tasks.join_all().await;
     }
@@ -128,28 +133,29 @@ impl Side {
 
     /// Adds a learner and starts it. Does not wait until it has caught up.
     pub async fn add_learner(&mut self) {
-        let new = member(self.kind, self.members.len(), &[]);
+        let learner = member(self.kind, self.members.len(), &[]);
         let add = MemberAddRequest {
-            peer_ur_ls: vec![new.peer_url().to_owned()],
+            peer_ur_ls: vec![learner.peer_url().to_owned()],
             is_learner: true,
         };
         let mut cluster = ClusterClient::new(self.channel(0));
         cluster.member_add(add).await.unwrap();
-        self.members.push(new);
+
+        self.members.push(learner);
         let all: Vec<&Member> = self.members.iter().collect();
         let launched = all[all.len() - 1].launch(self.folder.path(), &all, "existing");
         self.servers.push(launched);
     }
 
     /// Whether the newest member has caught up enough to serve.
-    pub fn newest_serves(&mut self) -> bool {
+    pub fn is_newest_member_ready(&mut self) -> bool {
         let newest = self.servers.last_mut().unwrap();
         assert!(newest.ended().is_none(), "{}", newest.log());
         newest.is_ready()
     }
 
     pub fn kv(&self, client: usize) -> KvClient<Channel> {
-        KvClient::new(self.channel(client)).max_decoding_message_size(MAX_ANSWER)
+        KvClient::new(self.channel(client)).max_decoding_message_size(MAX_RESPONSE_BYTES)
     }
 
     pub fn channel(&self, client: usize) -> Channel {
@@ -163,8 +169,12 @@ impl Side {
 
     /// The addresses that the client's connections go to.
     pub fn endpoints(&self) -> String {
-        let used = self.urls.iter().take(self.channels.len());
-        let used: Vec<_> = used.map(|url| url.trim_start_matches("http://")).collect();
+        let used: Vec<_> = self
+            .urls
+            .iter()
+            .take(self.channels.len())
+            .map(|url| url.trim_start_matches("http://"))
+            .collect();
         used.join(",")
     }
 
@@ -172,11 +182,11 @@ impl Side {
     pub fn compact(&self) -> impl Future<Output = ()> + use<> {
         let mut kv = self.kv(0);
         async move {
-            let none = RangeRequest {
+            let any_key = RangeRequest {
                 key: "none".into(),
                 ..RangeRequest::default()
             };
-            let read = kv.range(none).await.unwrap().into_inner();
+            let read = kv.range(any_key).await.unwrap().into_inner();
             let request = CompactionRequest {
                 revision: read.header.unwrap().revision,
                 physical: true,
@@ -212,15 +222,18 @@ impl Side {
     }
 
     /// Waits until the engine has merged the files of earlier writes. That work would count for the next requests.
-    pub async fn settle(&self) {
-        let (began, (share, time)) = (Instant::now(), IDLE);
+    pub async fn wait_until_idle(&self) {
+        let began = Instant::now();
         loop {
             let before = self.cpu();
-            tokio::time::sleep(time).await;
-            if self.cpu() - before < share * time.as_secs_f64() {
+            tokio::time::sleep(IDLE_WINDOW).await;
+            if self.cpu() - before < IDLE_CPU_SHARE * IDLE_WINDOW.as_secs_f64() {
                 return;
             }
-            assert!(began.elapsed() < SETTLE, "the server does not become idle");
+            assert!(
+                began.elapsed() < IDLE_TIMEOUT,
+                "the server does not become idle"
+            );
         }
     }
 
@@ -230,18 +243,22 @@ impl Side {
     }
 
     /// Seconds of CPU that the first member has used.
-    pub fn first_cpu(&self) -> f64 {
+    pub fn first_member_cpu(&self) -> f64 {
         self.servers[0].cpu()
     }
 
     /// The CPU that each running thread of the first member has used.
     pub fn threads(&self) -> Threads {
-        Threads::of(self.servers[0].pid())
+        Threads::read(self.servers[0].pid())
     }
 
     /// Memory of the servers.
     pub fn rss_mib(&self) -> f64 {
-        let pages: f64 = self.servers.iter().map(|server| server.stat(21)).sum();
+        let pages: f64 = self
+            .servers
+            .iter()
+            .map(|server| server.stat(STAT_RSS))
+            .sum();
         pages * PAGE_BYTES / f64::from(1 << 20)
     }
 
@@ -249,14 +266,19 @@ impl Side {
     /// the members. The first goes to the leader, so that a single client is not placed by chance.
     pub async fn connect(&mut self, count: usize) {
         let open = |url: &String| Endpoint::from_shared(url.clone()).unwrap().connect_lazy();
-        self.urls = self.servers.iter().map(|of| of.url().to_owned()).collect();
-        for at in 1..self.urls.len() {
-            let mut client = MaintenanceClient::new(open(&self.urls[at]));
+        self.urls = self
+            .servers
+            .iter()
+            .map(|server| server.url().to_owned())
+            .collect();
+        for index in 1..self.urls.len() {
+            let mut client = MaintenanceClient::new(open(&self.urls[index]));
             let status = client.status(StatusRequest {}).await.unwrap().into_inner();
             if status.header.unwrap().member_id == status.leader {
-                self.urls.swap(0, at);
+                self.urls.swap(0, index);
             }
         }
+
         self.channels = self.urls.iter().cycle().take(count).map(open).collect();
         let began = Instant::now();
         for n in 0..count {
@@ -265,8 +287,11 @@ impl Side {
                 ..RangeRequest::default()
             };
             while let Err(error) = self.kv(n).range(request.clone()).await {
-                assert!(began.elapsed() < FIRST_ANSWER, "no answer: {error}");
-                tokio::time::sleep(RETRY).await;
+                assert!(
+                    began.elapsed() < FIRST_RESPONSE_TIMEOUT,
+                    "no answer: {error}"
+                );
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }

@@ -2,53 +2,55 @@
 //! memory, and server CPU per request, which is the most stable figure on a noisy machine. `make bench` runs it. The
 //! last lines and the exit code report whether Cairn meets its limits.
 //!
-//! Start reading here, then `work.rs` (the workloads), `side.rs` (the servers) and `report.rs` (the table and the
-//! limits). `foreign.rs` repeats the lines with etcd's own load generator, and `threads.rs` splits the CPU by
-//! thread. `scale.rs` measures how
-//! Cairn scales: `bench --scale`. `backups.rs` measures backups and restores: `bench --backups 1000`.
-//! `timelines.rs` records latencies during a failover and a rolling restart: `bench --timelines FOLDER`.
-//! `neighbours.rs` measures floods, and the cost of limits and of the audit stream.
-//! `train.rs` is the training of profile-guided optimization: `bench --train`.
+//! Start reading here, then `workload.rs`, `cluster.rs` (the servers) and `report.rs` (the table and the limits).
+//!
+//! - `foreign.rs` repeats the lines with etcd's own load generator.
+//! - `threads.rs` splits the CPU by thread.
+//! - `scale.rs` measures how Cairn scales: `bench --scale`.
+//! - `backups.rs` measures backups and restores: `bench --backups 1000`.
+//! - `timelines.rs` records latencies during a failover and a rolling restart: `bench --timelines FOLDER`.
+//! - `neighbours.rs` measures floods, and the cost of limits and of the audit stream.
+//! - `train.rs` is the training of profile-guided optimization: `bench --train`.
 
 #![allow(clippy::unwrap_used)]
 
 mod backups;
+mod cluster;
 mod foreign;
 mod neighbours;
 mod report;
 mod scale;
-mod side;
 mod threads;
 mod timelines;
 mod train;
-mod work;
+mod workload;
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Parser;
 use e2e::Kind;
 
-use report::{Figures, Other, Report, Rule, Turn};
-use side::{Side, VALUE};
+use cluster::{Cluster, VALUE_BYTES};
+use report::{Baseline, LineTurns, Report, Rule, Turn};
 use threads::ThreadUsage;
-use work::Work;
+use workload::Workload;
 
 /// The client should use as little CPU as possible. glibc would return the buffer to the system after each list.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The number of keys in a complete list, and the limit of a paged list.
-const PAGE: u64 = 1000;
+const PAGE_KEYS: u64 = 1000;
 /// The number of keys under the prefix of paged lists.
-const MANY: u64 = 100_000;
+const MANY_KEYS: u64 = 100_000;
 /// Keys of the large store.
-const MILLION: u64 = 1_000_000;
+const MILLION_KEYS: u64 = 1_000_000;
 /// Warm-up time of both servers before the first turn of a line.
 const WARM_UP: Duration = Duration::from_millis(300);
 /// Maximum number of turns with etcd's load generator, whose turns are longer.
 const FOREIGN_ROUNDS: u64 = 3;
 /// How long both servers are idle before their memory at rest is measured.
-const REST: Duration = Duration::from_secs(15);
+const IDLE_TIME: Duration = Duration::from_secs(15);
 /// The number of restarts of the large store.
 const RESTARTS: usize = 3;
 
@@ -91,11 +93,11 @@ struct Arguments {
 }
 
 impl Arguments {
-    fn other(&self) -> Other {
+    fn baseline(&self) -> Baseline {
         if self.before {
-            Other::Before
+            Baseline::PreviousRelease
         } else {
-            Other::Etcd
+            Baseline::Etcd
         }
     }
 }
@@ -103,19 +105,19 @@ impl Arguments {
 /// The cluster size and data set of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// One member with [`PAGE`] and [`MANY`] keys.
-    One,
+    /// One member with [`PAGE_KEYS`] and [`MANY_KEYS`] keys.
+    OneMember,
     /// Three members.
-    Three,
-    /// One member with [`MILLION`] keys.
-    Million,
+    ThreeMembers,
+    /// One member with [`MILLION_KEYS`] keys.
+    MillionKeys,
 }
 
 /// One line of the table.
 struct Line {
     name: &'static str,
     stage: Stage,
-    work: Work,
+    workload: Workload,
     clients: usize,
     connections: usize,
     /// The limit that applies in addition to those of every line.
@@ -125,46 +127,83 @@ struct Line {
 const fn line(
     name: &'static str,
     stage: Stage,
-    work: Work,
+    workload: Workload,
     clients: usize,
     connections: usize,
 ) -> Line {
     Line {
         name,
         stage,
-        work,
+        workload,
         clients,
         connections,
-        rule: match (work, stage) {
-            (Work::ListAll | Work::ListSome, _) => Some(Rule::List),
-            (Work::Count, Stage::Million) => Some(Rule::LargeCount),
+        rule: match (workload, stage) {
+            (Workload::ListAll | Workload::ListPage, _) => Some(Rule::List),
+            (Workload::Count, Stage::MillionKeys) => Some(Rule::LargeCount),
             _ => None,
         },
     }
 }
 
 const LINES: &[Line] = &[
-    line("put-1", Stage::One, Work::Put, 1, 1),
-    line("put-256", Stage::One, Work::Put, 256, 1),
-    line("put-256-on-100", Stage::One, Work::Put, 256, 100),
-    line("put-1000", Stage::One, Work::Put, 1000, 100),
-    line("get-1000", Stage::One, Work::Get, 1000, 100),
-    line("list-1000", Stage::One, Work::ListAll, 100, 10),
-    line("list-1000-of-100k", Stage::One, Work::ListSome, 16, 8),
-    line("count-100k", Stage::One, Work::Count, 16, 8),
-    line("txn-256", Stage::One, Work::Txn, 256, 10),
-    line("watch-1000", Stage::One, Work::Watch, 1000, 10),
-    line("keepalive-100", Stage::One, Work::KeepAlive, 100, 10),
-    line("three-put-1", Stage::Three, Work::Put, 1, 1),
-    line("three-put-1000", Stage::Three, Work::Put, 1000, 100),
-    line("three-get-1000", Stage::Three, Work::Get, 1000, 100),
-    line("count-1m", Stage::Million, Work::Count, 16, 8),
-    line("list-1000-of-1m", Stage::Million, Work::ListSome, 16, 8),
-    line("snapshot-mb-1m", Stage::Million, Work::Snapshot, 1, 2),
+    // Name, stage, workload, clients, connections.
+    line("put-1", Stage::OneMember, Workload::Put, 1, 1),
+    line("put-256", Stage::OneMember, Workload::Put, 256, 1),
+    line("put-256-on-100", Stage::OneMember, Workload::Put, 256, 100),
+    line("put-1000", Stage::OneMember, Workload::Put, 1000, 100),
+    line("get-1000", Stage::OneMember, Workload::Get, 1000, 100),
+    line("list-1000", Stage::OneMember, Workload::ListAll, 100, 10),
+    line(
+        "list-1000-of-100k",
+        Stage::OneMember,
+        Workload::ListPage,
+        16,
+        8,
+    ),
+    line("count-100k", Stage::OneMember, Workload::Count, 16, 8),
+    line("txn-256", Stage::OneMember, Workload::Txn, 256, 10),
+    line("watch-1000", Stage::OneMember, Workload::Watch, 1000, 10),
+    line(
+        "keepalive-100",
+        Stage::OneMember,
+        Workload::KeepAlive,
+        100,
+        10,
+    ),
+    line("three-put-1", Stage::ThreeMembers, Workload::Put, 1, 1),
+    line(
+        "three-put-1000",
+        Stage::ThreeMembers,
+        Workload::Put,
+        1000,
+        100,
+    ),
+    line(
+        "three-get-1000",
+        Stage::ThreeMembers,
+        Workload::Get,
+        1000,
+        100,
+    ),
+    line("count-1m", Stage::MillionKeys, Workload::Count, 16, 8),
+    line(
+        "list-1000-of-1m",
+        Stage::MillionKeys,
+        Workload::ListPage,
+        16,
+        8,
+    ),
+    line(
+        "snapshot-mb-1m",
+        Stage::MillionKeys,
+        Workload::Snapshot,
+        1,
+        2,
+    ),
 ];
 
 /// The line that measures memory and startup time of the large store. It has no turns.
-const RESTART: &str = "restart-1m";
+const RESTART_LINE: &str = "restart-1m";
 
 struct Bench {
     arguments: Arguments,
@@ -173,7 +212,7 @@ struct Bench {
 
 impl Bench {
     /// Whether a line is measured, with etcd's load generator or with ours.
-    fn wants(&self, name: &str, stage: Stage, is_foreign: bool) -> bool {
+    fn is_selected(&self, name: &str, stage: Stage, is_foreign: bool) -> bool {
         let Arguments {
             only,
             quick,
@@ -185,12 +224,13 @@ impl Bench {
             let prefix = if is_foreign { foreign::PREFIX } else { "" };
             return only.contains(&format!("{prefix}{name}"));
         }
+
         let has_generator = if is_foreign {
             *foreign || !(*quick || *before)
         } else {
             !foreign
         };
-        has_generator && (stage == Stage::One || !quick)
+        has_generator && (stage == Stage::OneMember || !quick)
     }
 
     fn rounds(&self) -> u64 {
@@ -203,59 +243,71 @@ impl Bench {
         Duration::from_secs_f64(self.arguments.seconds.unwrap_or(default))
     }
 
-    async fn stage(&mut self, stage: Stage) {
+    async fn run_stage(&mut self, stage: Stage) {
         let lines = LINES.iter().filter(|line| line.stage == stage);
-        let foreign = lines.clone().filter(|line| foreign::has(line));
+        let foreign = lines.clone().filter(|line| foreign::supports(line));
         let all = lines
             .map(|line| (line, false))
             .chain(foreign.map(|line| (line, true)));
         let lines: Vec<_> = all
-            .filter(|(line, is_foreign)| self.wants(line.name, stage, *is_foreign))
+            .filter(|(line, is_foreign)| self.is_selected(line.name, stage, *is_foreign))
             .collect();
-        let restarts = stage == Stage::Million && self.wants(RESTART, stage, false);
-        if lines.is_empty() && !restarts {
+        let measures_restart =
+            stage == Stage::MillionKeys && self.is_selected(RESTART_LINE, stage, false);
+        if lines.is_empty() && !measures_restart {
             return;
         }
+
         let members = stage.members();
-        let mut cairn = Side::start(Kind::Cairn, members, VALUE).await;
-        let mut other = Side::start(self.arguments.other().kind(), members, VALUE).await;
-        self.memory(stage, "empty", &cairn, &other);
+        let mut cairn = Cluster::start(Kind::Cairn, members, VALUE_BYTES).await;
+        let mut baseline =
+            Cluster::start(self.arguments.baseline().kind(), members, VALUE_BYTES).await;
+        self.report_memory(stage, "empty", &cairn, &baseline);
         fill(&cairn, stage).await;
-        fill(&other, stage).await;
-        self.memory(stage, "filled", &cairn, &other);
+        fill(&baseline, stage).await;
+        self.report_memory(stage, "filled", &cairn, &baseline);
+
         for (line, is_foreign) in lines {
             cairn.connect(line.connections).await;
-            other.connect(line.connections).await;
-            self.measure(line, is_foreign, &cairn, &other).await;
-            if line.work == Work::Snapshot && !is_foreign {
-                self.put_beside_snapshots(&cairn, &other).await;
+            baseline.connect(line.connections).await;
+            self.measure(line, is_foreign, &cairn, &baseline).await;
+            if line.workload == Workload::Snapshot && !is_foreign {
+                self.put_beside_snapshots(&cairn, &baseline).await;
             }
         }
-        self.memory(stage, "worked on", &cairn, &other);
+
+        self.report_memory(stage, "worked on", &cairn, &baseline);
         if !self.arguments.quick {
-            tokio::time::sleep(REST).await;
-            self.memory(stage, "at rest", &cairn, &other);
+            tokio::time::sleep(IDLE_TIME).await;
+            self.report_memory(stage, "at rest", &cairn, &baseline);
         }
-        if restarts {
-            self.restart(&mut cairn, &mut other).await;
+        if measures_restart {
+            self.restart(&mut cairn, &mut baseline).await;
         }
     }
 
-    fn memory(&mut self, stage: Stage, when: &str, cairn: &Side, other: &Side) {
+    fn report_memory(&mut self, stage: Stage, when: &str, cairn: &Cluster, baseline: &Cluster) {
         self.report
-            .memory(stage.name(), when, cairn.rss_mib(), other.rss_mib());
+            .print_memory(stage.name(), when, cairn.rss_mib(), baseline.rss_mib());
     }
 
-    async fn measure(&mut self, line: &Line, is_foreign: bool, cairn: &Side, other: &Side) {
-        for side in [cairn, other] {
-            work::turn(side, line.work, line.clients, WARM_UP).await;
+    async fn measure(
+        &mut self,
+        line: &Line,
+        is_foreign: bool,
+        cairn: &Cluster,
+        baseline: &Cluster,
+    ) {
+        for cluster in [cairn, baseline] {
+            workload::turn(cluster, line.workload, line.clients, WARM_UP).await;
         }
+
         let time = self.time();
-        let turn = async |side| {
+        let turn = async |cluster| {
             if is_foreign {
-                foreign::turn(side, line)
+                foreign::turn(cluster, line)
             } else {
-                work::turn(side, line.work, line.clients, time).await
+                workload::turn(cluster, line.workload, line.clients, time).await
             }
         };
         let (prefix, rounds, rule) = if is_foreign {
@@ -264,77 +316,82 @@ impl Bench {
         } else {
             ("", self.rounds(), line.rule)
         };
-        let (mut figures, mut threads) = (Figures::default(), ThreadUsage::default());
+
+        let mut figures = LineTurns::default();
+        let mut threads = ThreadUsage::default();
         for round in 0..rounds {
             // Alternate the order: the first server may find the machine in a different state than the second.
-            let ours_first = round % 2 == 0;
-            for ours in [ours_first, !ours_first] {
-                if ours {
+            let is_cairn_first = round % 2 == 0;
+            for is_cairn in [is_cairn_first, !is_cairn_first] {
+                if is_cairn {
                     let before = cairn.threads();
                     let turn = turn(cairn).await;
                     threads.add(&before, cairn.threads(), turn.units);
                     figures.ours.push(turn);
                 } else {
-                    figures.theirs.push(turn(other).await);
+                    figures.theirs.push(turn(baseline).await);
                 }
             }
         }
+
         self.report
-            .line(&format!("{prefix}{}", line.name), rule, &figures);
-        if line.stage == Stage::One && matches!(line.work, Work::Put | Work::Txn) {
+            .check_line(&format!("{prefix}{}", line.name), rule, &figures);
+        if line.stage == Stage::OneMember && matches!(line.workload, Workload::Put | Workload::Txn)
+        {
             self.report
                 .print(&format!("  us by thread: {}", threads.to_text()));
         }
     }
 
     /// Measures the slowest put of one client while snapshots are sent.
-    async fn put_beside_snapshots(&mut self, cairn: &Side, other: &Side) {
+    async fn put_beside_snapshots(&mut self, cairn: &Cluster, baseline: &Cluster) {
         let mut worst = [Vec::new(), Vec::new()];
         for _ in 0..self.rounds() {
-            for (side, worst) in [cairn, other].into_iter().zip(&mut worst) {
-                let turn = |work| work::turn(side, work, 1, self.time());
-                let (_, puts) = tokio::join!(turn(Work::Snapshot), turn(Work::Put));
+            for (cluster, worst) in [cairn, baseline].into_iter().zip(&mut worst) {
+                let turn = |workload| workload::turn(cluster, workload, 1, self.time());
+                let (_, puts) = tokio::join!(turn(Workload::Snapshot), turn(Workload::Put));
                 worst.push(puts.worst_millis);
             }
         }
         let [ours, theirs] = worst.map(|worst| worst.into_iter().fold(0.0, f64::max));
         self.report
-            .latency("worst put beside snapshots", ours, theirs);
+            .print_latency("worst put beside snapshots", ours, theirs);
     }
 
-    async fn restart(&mut self, cairn: &mut Side, other: &mut Side) {
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    async fn restart(&mut self, cairn: &mut Cluster, baseline: &mut Cluster) {
+        let mut ours = Vec::new();
+        let mut theirs = Vec::new();
         for _ in 0..RESTARTS {
             ours.push(cairn.restart().await);
-            theirs.push(other.restart().await);
+            theirs.push(baseline.restart().await);
         }
-        self.report.restart(RESTART, &ours, &theirs);
-        self.memory(Stage::Million, "started again", cairn, other);
+        self.report.print_restart(RESTART_LINE, &ours, &theirs);
+        self.report_memory(Stage::MillionKeys, "started again", cairn, baseline);
     }
 }
 
 impl Stage {
     fn members(self) -> usize {
-        if self == Self::Three { 3 } else { 1 }
+        if self == Self::ThreeMembers { 3 } else { 1 }
     }
 
     fn name(self) -> &'static str {
         match self {
-            Self::One => "one member",
-            Self::Three => "three members",
-            Self::Million => "1M keys",
+            Self::OneMember => "one member",
+            Self::ThreeMembers => "three members",
+            Self::MillionKeys => "1M keys",
         }
     }
 }
 
-async fn fill(side: &Side, stage: Stage) {
+async fn fill(cluster: &Cluster, stage: Stage) {
     match stage {
-        Stage::One => {
-            side.fill("page/", PAGE).await;
-            side.fill("many/", MANY).await;
+        Stage::OneMember => {
+            cluster.fill("page/", PAGE_KEYS).await;
+            cluster.fill("many/", MANY_KEYS).await;
         }
-        Stage::Three => side.fill("many/", MANY).await,
-        Stage::Million => side.fill("many/", MILLION).await,
+        Stage::ThreeMembers => cluster.fill("many/", MANY_KEYS).await,
+        Stage::MillionKeys => cluster.fill("many/", MILLION_KEYS).await,
     }
 }
 
@@ -349,55 +406,64 @@ async fn main() -> ExitCode {
         train::run().await;
         return ExitCode::SUCCESS;
     }
-    let own =
-        LINES
-            .iter()
-            .map(|line| line.name)
-            .chain([RESTART, neighbours::FLOOD, neighbours::AUDIT]);
-    let foreign = LINES.iter().filter(|line| foreign::has(line));
-    let foreign = foreign.map(|line| format!("{}{}", foreign::PREFIX, line.name));
+
+    let own_names = LINES.iter().map(|line| line.name).chain([
+        RESTART_LINE,
+        neighbours::FLOOD,
+        neighbours::AUDIT,
+    ]);
+    let foreign_names = LINES
+        .iter()
+        .filter(|line| foreign::supports(line))
+        .map(|line| format!("{}{}", foreign::PREFIX, line.name));
     let known: Vec<String> = if arguments.scale {
         scale::PARTS.map(str::to_owned).into()
     } else {
-        own.map(str::to_owned).chain(foreign).collect()
+        own_names.map(str::to_owned).chain(foreign_names).collect()
     };
     if let Some(unknown) = arguments.only.iter().find(|name| !known.contains(name)) {
         eprintln!("there is no line {unknown}; there are {}", known.join(", "));
         return ExitCode::from(2);
     }
-    let keep = arguments.keep.clone();
-    let report = Report::beside(arguments.other());
+
+    let report_file = arguments.keep.clone();
+    let report = Report::new(arguments.baseline());
     let mut bench = Bench { arguments, report };
-    bench.report.machine(bench.rounds(), bench.time());
-    let (rounds, time) = (bench.rounds(), bench.time());
-    let kept = if bench.arguments.scale {
+    bench.report.print_machine(bench.rounds(), bench.time());
+    let rounds = bench.rounds();
+    let time = bench.time();
+
+    let meets_limits = if bench.arguments.scale {
         let Arguments { quick, only, .. } = &bench.arguments;
         scale::run(&mut bench.report, *quick, only).await;
-        scale::verdict(&mut bench.report)
+        scale::print_verdict(&mut bench.report)
     } else if let Some(megabytes) = bench.arguments.backups {
         backups::measure_leader(&mut bench.report, rounds, time).await;
         backups::measure_commands(&mut bench.report, megabytes).await;
-        backups::verdict(&mut bench.report)
+        backups::print_verdict(&mut bench.report)
     } else {
-        bench.report.head();
-        for stage in [Stage::One, Stage::Three, Stage::Million] {
-            bench.stage(stage).await;
+        bench.report.print_header();
+        for stage in [Stage::OneMember, Stage::ThreeMembers, Stage::MillionKeys] {
+            bench.run_stage(stage).await;
         }
         // Like the large store, these are left out of a quick run.
-        let wants = |name| !bench.arguments.before && bench.wants(name, Stage::Million, false);
-        let (floods, costs) = (wants(neighbours::FLOOD), wants(neighbours::AUDIT));
-        if floods {
+        let is_selected =
+            |name| !bench.arguments.before && bench.is_selected(name, Stage::MillionKeys, false);
+        let measures_floods = is_selected(neighbours::FLOOD);
+        let measures_costs = is_selected(neighbours::AUDIT);
+        if measures_floods {
             neighbours::measure_floods(&mut bench.report, rounds, time).await;
         }
-        if costs {
+        if measures_costs {
             neighbours::measure_costs(&mut bench.report, rounds, time).await;
         }
-        bench.report.verdict()
+        bench.report.print_verdict()
     };
-    if let Some(path) = keep {
-        bench.report.keep(&path);
+
+    if let Some(path) = report_file {
+        bench.report.save(&path);
     }
-    if kept {
+    if meets_limits {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE

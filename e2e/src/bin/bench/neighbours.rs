@@ -25,10 +25,10 @@ use tokio::{
 use tonic::transport::Endpoint;
 
 use crate::{
-    MANY, PAGE, WARM_UP,
+    MANY_KEYS, PAGE_KEYS, WARM_UP,
+    cluster::{Cluster, VALUE_BYTES, put},
     report::{Report, Turn, median},
-    side::{Side, VALUE, put},
-    work::{self, Work},
+    workload::{self, Workload},
 };
 
 /// The names of these lines, for `--only`.
@@ -50,7 +50,7 @@ const FLOODS: [(&str, Flood, usize); 5] = [
 const TXN_PUTS: u64 = 100;
 /// The share of one core that the flood's client may use. More would take the machine from the quiet client, whatever
 /// the server does.
-const FLOOD_CPU: f64 = 0.5;
+const FLOOD_CPU_SHARE: f64 = 0.5;
 /// The quiet client pauses this long after each request.
 const PAUSE: Duration = Duration::from_millis(2);
 /// The files of limits that are compared.
@@ -73,17 +73,17 @@ enum Flood {
     Puts,
     Gets,
     Txns,
-    /// Of [`PAGE`] keys.
+    /// Of [`PAGE_KEYS`] keys.
     Lists,
-    /// Lists of [`MANY`] keys with a filter that none of them passes.
+    /// Lists of [`MANY_KEYS`] keys with a filter that none of them passes.
     Scans,
 }
 
-async fn start(kind: Kind, flags: &[String]) -> Side {
-    let side = Side::start_with(kind, 1, VALUE, flags).await;
-    side.fill("page/", PAGE).await;
-    side.fill("many/", MANY).await;
-    side
+async fn start(kind: Kind, flags: &[String]) -> Cluster {
+    let cluster = Cluster::start_with(kind, 1, VALUE_BYTES, flags).await;
+    cluster.fill("page/", PAGE_KEYS).await;
+    cluster.fill("many/", MANY_KEYS).await;
+    cluster
 }
 
 fn limits_flag(folder: &Path, name: &str, limits: &str) -> String {
@@ -103,47 +103,56 @@ pub async fn measure_costs(report: &mut Report, rounds: u64, time: Duration) {
             vec![limits_flag(folder.path(), "limits", HIGH_LIMITS)],
         ),
     ];
+
     report.print("with : without, medians of the turns' ratios");
     for (name, flags) in variants {
         // New servers for each variant, so that both have the same history.
-        let sides = [
+        let clusters = [
             start(Kind::Cairn, &flags).await,
             start(Kind::Cairn, &[]).await,
         ];
-        for (line, work) in [("put-256", Work::Put), ("get-256", Work::Get)] {
+        for (line, workload) in [("put-256", Workload::Put), ("get-256", Workload::Get)] {
             let mut turns = [Vec::new(), Vec::new()];
-            for side in &sides {
-                work::turn(side, work, 256, WARM_UP).await;
+            for cluster in &clusters {
+                workload::turn(cluster, workload, 256, WARM_UP).await;
             }
             for round in 0..rounds as usize {
-                for at in [round % 2, 1 - round % 2] {
-                    turns[at].push(work::turn(&sides[at], work, 256, time).await);
+                for index in [round % 2, 1 - round % 2] {
+                    turns[index].push(workload::turn(&clusters[index], workload, 256, time).await);
                 }
             }
+
             let pairs = || turns[0].iter().zip(&turns[1]);
-            let ratio = |of: fn(&Turn) -> f64| median(pairs().map(|(a, b)| of(a) / of(b)));
+            let ratio = |figure: fn(&Turn) -> f64| {
+                median(pairs().map(|(with, without)| figure(with) / figure(without)))
+            };
             report.print(&format!(
                 "  {name:<10} {line}: operations {:.2}, CPU per request {:.2} ({:+.1} us)",
                 ratio(|turn| turn.per_second),
                 ratio(|turn| turn.cpu_micros),
-                median(pairs().map(|(a, b)| a.cpu_micros - b.cpu_micros)),
+                median(pairs().map(|(with, without)| with.cpu_micros - without.cpu_micros)),
             ));
         }
     }
 }
 
+/// Indexes of the quiet client's operations in [`Samples`].
+const PUT: usize = 0;
+const GET: usize = 1;
+
 /// The milliseconds of the quiet client's puts and gets, and the flood's requests per second in each turn.
 #[derive(Default)]
 struct Samples {
-    taken: [Vec<f64>; 2],
-    flooded: Vec<f64>,
+    latencies: [Vec<f64>; 2],
+    flood_rates: Vec<f64>,
 }
 
 impl Samples {
-    fn percentile(&mut self, of: usize, share: f64) -> f64 {
-        let taken = &mut self.taken[of];
-        taken.sort_by(f64::total_cmp);
-        taken[(taken.len() as f64 * share) as usize]
+    /// `operation` is [`PUT`] or [`GET`].
+    fn percentile(&mut self, operation: usize, share: f64) -> f64 {
+        let latencies = &mut self.latencies[operation];
+        latencies.sort_by(f64::total_cmp);
+        latencies[(latencies.len() as f64 * share) as usize]
     }
 }
 
@@ -161,38 +170,41 @@ pub async fn measure_floods(report: &mut Report, rounds: u64, time: Duration) {
             vec![limits_flag(folder.path(), name, limits)],
         )
     }));
+
     report.print(
         "a quiet client beside a flood: p50 and p99 in ms, and the p99 as a multiple of that alone",
     );
     let floods = || [None].into_iter().chain(FLOODS.map(Some));
-    let mut sides = Vec::new();
+    let mut clusters = Vec::new();
     for (name, kind, flags) in servers {
         let samples: Vec<_> = floods().map(|_| Samples::default()).collect();
-        let side = start(kind, &flags).await;
-        side.settle().await;
-        sides.push((name, side, samples));
+        let cluster = start(kind, &flags).await;
+        cluster.wait_until_idle().await;
+        clusters.push((name, cluster, samples));
     }
+
     // The servers take turns, so that a slow minute of the machine is not one server's.
     for _ in 0..rounds {
-        for (_, side, samples) in &mut sides {
+        for (_, cluster, samples) in &mut clusters {
             for (flood, samples) in floods().zip(samples) {
-                let flood = flood.map(|(_, work, callers)| (work, callers));
-                turn(side.url(), flood, time, samples).await;
+                let flood = flood.map(|(_, workload, callers)| (workload, callers));
+                turn(cluster.url(), flood, time, samples).await;
                 // A flood of writes leaves flushes and compactions behind, which are not the next flood's.
-                side.settle().await;
+                cluster.wait_until_idle().await;
             }
         }
     }
-    for (name, _, mut samples) in sides {
-        let alone = [0, 1].map(|of| samples[0].percentile(of, 0.99));
+
+    for (name, _, mut samples) in clusters {
+        let alone = [PUT, GET].map(|operation| samples[0].percentile(operation, 0.99));
         for (flood, samples) in floods().zip(&mut samples) {
-            let [puts, gets] = [0, 1].map(|of| {
-                let [p50, p99] = [0.5, 0.99].map(|share| samples.percentile(of, share));
-                format!("{p50:6.2} {p99:7.2} {:6.1}", p99 / alone[of])
+            let [puts, gets] = [PUT, GET].map(|operation| {
+                let [p50, p99] = [0.5, 0.99].map(|share| samples.percentile(operation, share));
+                format!("{p50:6.2} {p99:7.2} {:6.1}", p99 / alone[operation])
             });
-            let flooded = median(samples.flooded.iter().copied());
+            let flood_rates = median(samples.flood_rates.iter().copied());
             let flood = flood.map_or("alone".to_owned(), |(name, ..)| {
-                format!("{flooded:.0} {name}/s")
+                format!("{flood_rates:.0} {name}/s")
             });
             report.print(&format!(
                 "  {name:<18} {flood:>14}   put {puts}   get {gets}"
@@ -216,15 +228,15 @@ fn run_client<T: Send + 'static>(
 
 async fn turn(url: &str, flood: Option<(Flood, usize)>, time: Duration, samples: &mut Samples) {
     let endpoint = Endpoint::from_shared(url.to_owned()).unwrap();
-    let (stop, answered) = (
-        Arc::new(AtomicBool::new(false)),
-        Arc::new(AtomicU64::new(0)),
-    );
-    let flooding = flood.map(|(work, callers)| {
+    let stop = Arc::new(AtomicBool::new(false));
+    let answered = Arc::new(AtomicU64::new(0));
+    let flooding = flood.map(|(workload, callers)| {
         let endpoint = endpoint.clone().local_address(Some(FLOOD_ADDRESS.into()));
-        let (stop, answered) = (Arc::clone(&stop), Arc::clone(&answered));
-        run_client(async move || flood_until(&endpoint, work, callers, &stop, answered).await)
+        let stop = Arc::clone(&stop);
+        let answered = Arc::clone(&answered);
+        run_client(async move || flood_until(&endpoint, workload, callers, &stop, answered).await)
     });
+
     // The burst that a rate allows is over by then.
     sleep(if flood.is_some() {
         3 * WARM_UP
@@ -232,40 +244,44 @@ async fn turn(url: &str, flood: Option<(Flood, usize)>, time: Duration, samples:
         WARM_UP
     })
     .await;
-    let (before, began) = (answered.load(Relaxed), Instant::now());
-    let taken = run_client(async move || quiet(&endpoint, time).await).await;
+
+    let before = answered.load(Relaxed);
+    let began = Instant::now();
+    let latencies = run_client(async move || run_quiet_client(&endpoint, time).await).await;
     samples
-        .flooded
+        .flood_rates
         .push((answered.load(Relaxed) - before) as f64 / began.elapsed().as_secs_f64());
+
     stop.store(true, Relaxed);
     if let Some(flooding) = flooding {
         flooding.await;
     }
-    for (all, taken) in samples.taken.iter_mut().zip(taken) {
-        all.extend(taken);
+    for (all, latencies) in samples.latencies.iter_mut().zip(latencies) {
+        all.extend(latencies);
     }
 }
 
-async fn quiet(endpoint: &Endpoint, time: Duration) -> [Vec<f64>; 2] {
+async fn run_quiet_client(endpoint: &Endpoint, time: Duration) -> [Vec<f64>; 2] {
     let mut kv = KvClient::new(endpoint.connect().await.unwrap());
-    let (mut taken, began) = ([Vec::new(), Vec::new()], Instant::now());
+    let mut latencies = [Vec::new(), Vec::new()];
+    let began = Instant::now();
     for key in (0..).take_while(|_| began.elapsed() < time) {
-        for (of, taken) in taken.iter_mut().enumerate() {
+        for (operation, latencies) in latencies.iter_mut().enumerate() {
             let began = Instant::now();
-            match of {
-                0 => drop(kv.put(put("quiet/", key, VALUE)).await.unwrap()),
-                _ => drop(kv.range(work::range(Work::Get, key)).await.unwrap()),
+            match operation {
+                PUT => drop(kv.put(put("quiet/", key, VALUE_BYTES)).await.unwrap()),
+                _ => drop(kv.range(workload::range(Workload::Get, key)).await.unwrap()),
             }
-            taken.push(began.elapsed().as_secs_f64() * 1e3);
+            latencies.push(began.elapsed().as_secs_f64() * 1e3);
             sleep(PAUSE).await;
         }
     }
-    taken
+    latencies
 }
 
-fn puts(prefix: &str, keys: std::ops::Range<u64>) -> TxnRequest {
+fn put_txn(prefix: &str, keys: std::ops::Range<u64>) -> TxnRequest {
     let op = |key| RequestOp {
-        request: Some(Request::RequestPut(put(prefix, key, VALUE))),
+        request: Some(Request::RequestPut(put(prefix, key, VALUE_BYTES))),
     };
     TxnRequest {
         success: keys.map(op).collect(),
@@ -276,31 +292,33 @@ fn puts(prefix: &str, keys: std::ops::Range<u64>) -> TxnRequest {
 /// Each caller sends its next request at once, also after a refusal.
 async fn flood_until(
     endpoint: &Endpoint,
-    work: Flood,
+    workload: Flood,
     callers: usize,
     stop: &AtomicBool,
     answered: Arc<AtomicU64>,
 ) {
     let channels = [(); FLOOD_CONNECTIONS].map(|()| endpoint.connect_lazy());
+
     let cap = Rc::new(CpuCap::new());
     for caller in 0..callers {
         let channel = channels[caller % FLOOD_CONNECTIONS].clone();
-        let (cap, answered) = (Rc::clone(&cap), Arc::clone(&answered));
+        let cap = Rc::clone(&cap);
+        let answered = Arc::clone(&answered);
         spawn_local(async move {
             let mut kv = KvClient::new(channel.clone());
             for n in 0.. {
                 let key = caller as u64 * 100 + n % 100;
-                let is_answered = match work {
-                    Flood::Puts => kv.put(put("put/", key, VALUE)).await.is_ok(),
-                    Flood::Gets => kv.range(work::range(Work::Get, key)).await.is_ok(),
-                    Flood::Txns => kv.txn(puts("put/", key..key + TXN_PUTS)).await.is_ok(),
-                    Flood::Lists => work::outline(channel.clone(), Work::ListAll, key)
+                let is_answered = match workload {
+                    Flood::Puts => kv.put(put("put/", key, VALUE_BYTES)).await.is_ok(),
+                    Flood::Gets => kv.range(workload::range(Workload::Get, key)).await.is_ok(),
+                    Flood::Txns => kv.txn(put_txn("put/", key..key + TXN_PUTS)).await.is_ok(),
+                    Flood::Lists => workload::read_range(channel.clone(), Workload::ListAll, key)
                         .await
                         .is_ok(),
                     Flood::Scans => {
                         let scan = RangeRequest {
                             min_mod_revision: i64::MAX,
-                            ..work::range(Work::ListSome, key)
+                            ..workload::range(Workload::ListPage, key)
                         };
                         kv.range(scan).await.is_ok()
                     }
@@ -310,12 +328,13 @@ async fn flood_until(
             }
         });
     }
+
     while !stop.load(Relaxed) {
         sleep(PAUSE).await;
     }
 }
 
-/// Keeps this thread within [`FLOOD_CPU`]. A control group would stop it for many milliseconds at a time.
+/// Keeps this thread within [`FLOOD_CPU_SHARE`]. A control group would stop it for many milliseconds at a time.
 struct CpuCap {
     /// The time and the thread's CPU at the last check.
     last: Cell<(Instant, Duration)>,
@@ -336,13 +355,13 @@ impl CpuCap {
     }
 
     fn enforce(&self) {
-        let (at, before) = self.last.get();
-        if at.elapsed() >= Self::PERIOD {
+        let (checked_at, used_before) = self.last.get();
+        if checked_at.elapsed() >= Self::PERIOD {
             let used = Self::used();
             thread::sleep(
-                (used - before)
-                    .div_f64(FLOOD_CPU)
-                    .saturating_sub(at.elapsed()),
+                (used - used_before)
+                    .div_f64(FLOOD_CPU_SHARE)
+                    .saturating_sub(checked_at.elapsed()),
             );
             self.last.set((Instant::now(), used));
         }

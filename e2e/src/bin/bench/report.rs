@@ -42,17 +42,17 @@ pub struct Turn {
 
 /// All turns of a line.
 #[derive(Debug, Default)]
-pub struct Figures {
+pub struct LineTurns {
     pub ours: Vec<Turn>,
     pub theirs: Vec<Turn>,
 }
 
 /// Cairn's figures relative to the baseline.
-struct Measured {
-    faster: f64,
+struct Ratios {
+    rate_ratio: f64,
     cpu_ratio: f64,
     /// The spread of the CPU figures, as a fraction of their median.
-    spread: f64,
+    cpu_spread: f64,
     /// The same for the operations per second.
     rate_spread: f64,
 }
@@ -66,46 +66,47 @@ pub enum Rule {
 
 /// The server that Cairn is compared with.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Other {
+pub enum Baseline {
     /// Real etcd.
     #[default]
     Etcd,
     /// Cairn of the commit that `e2e/previous` names.
-    Before,
+    PreviousRelease,
 }
 
 /// The text of the report, and the limits that were exceeded.
 #[derive(Debug, Default)]
 pub struct Report {
-    other: Other,
+    baseline: Baseline,
     text: String,
     /// Lines that were measured.
     lines: usize,
     /// For each [`Rule`], the number of lines that it applies to.
-    ruled: [usize; 2],
-    broken: Vec<String>,
+    lines_by_rule: [usize; 2],
+    violations: Vec<String>,
 }
 
 impl Report {
     /// Creates an empty report.
-    pub fn beside(other: Other) -> Self {
+    pub fn new(baseline: Baseline) -> Self {
         Self {
-            other,
+            baseline,
             ..Self::default()
         }
     }
 
     /// Prints the machine and the settings of the run.
-    pub fn machine(&mut self, rounds: u64, time: Duration) {
+    pub fn print_machine(&mut self, rounds: u64, time: Duration) {
         let cores = std::thread::available_parallelism().map_or(0, usize::from);
         let folder = tempfile::tempdir().unwrap();
         let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap();
         let model = cpuinfo
             .lines()
-            .find_map(|line| line.strip_prefix("model name"));
-        let model = model.map_or(std::env::consts::ARCH, |of| {
-            of.trim_start_matches(['\t', ':', ' '])
-        });
+            .find_map(|line| line.strip_prefix("model name"))
+            .map_or(std::env::consts::ARCH, |name| {
+                name.trim_start_matches(['\t', ':', ' '])
+            });
+
         let commit = first_line(Command::new("git").args(["describe", "--always", "--dirty"]));
         self.print(&format!("commit {commit}; {model}"));
         self.print(&format!(
@@ -117,177 +118,182 @@ impl Report {
     }
 
     /// Prints the header of the table.
-    pub fn head(&mut self) {
-        if self.other == Other::Etcd {
+    pub fn print_header(&mut self) {
+        if self.baseline == Baseline::Etcd {
             self.print(&first_line(
                 Command::new(program(Kind::Etcd)).arg("--version"),
             ));
         }
-        let other = self.other.name();
-        let first = &other[..1];
+        let baseline = self.baseline.name();
+        let initial = &baseline[..1];
         self.print(&format!(
             "{:<23} {:>9} {:>9} {:>7} | {:>9} {:>9} {:>6} {:>7} | {:>7} {:>7} | {:>7} {:>7}",
             "line",
             "cairn/s",
-            format!("{other}/s"),
+            format!("{baseline}/s"),
             "ratio",
             "cairn us",
-            format!("{other} us"),
+            format!("{baseline} us"),
             "ratio",
             "spread",
             "c p50",
-            format!("{first} p50"),
+            format!("{initial} p50"),
             "c p99",
-            format!("{first} p99"),
+            format!("{initial} p99"),
         ));
     }
 
     /// Prints one line of the table and checks its limits.
-    pub fn line(&mut self, name: &str, rule: Option<Rule>, figures: &Figures) {
-        let measured = self.figures(name, figures);
-        let Measured {
-            faster,
+    pub fn check_line(&mut self, name: &str, rule: Option<Rule>, figures: &LineTurns) {
+        let Ratios {
+            rate_ratio,
             cpu_ratio,
-            spread,
+            cpu_spread,
             rate_spread,
-        } = measured;
+        } = self.print_line(name, figures);
         self.lines += 1;
+
         // NaN fails the check too.
-        let order = cpu_ratio.partial_cmp(&(1.0 + spread));
+        let order = cpu_ratio.partial_cmp(&(1.0 + cpu_spread));
         if !order.is_some_and(Ordering::is_le) {
-            self.broken.push(format!(
+            self.violations.push(format!(
                 "{name} uses {cpu_ratio:.2} times the CPU of {}, beyond the spread of {:.0}%",
-                self.other.name(),
-                100.0 * spread
+                self.baseline.name(),
+                100.0 * cpu_spread
             ));
         }
-        if faster < 1.0 - rate_spread.max(MIN_RATE_SPREAD) {
-            self.broken.push(format!(
-                "{name} does {faster:.2} times the operations of {}, beyond the spread of {:.0}%",
-                self.other.name(),
+
+        if rate_ratio < 1.0 - rate_spread.max(MIN_RATE_SPREAD) {
+            self.violations.push(format!(
+                "{name} does {rate_ratio:.2} times the operations of {}, beyond the spread of {:.0}%",
+                self.baseline.name(),
                 100.0 * rate_spread
             ));
         }
-        let (Some(rule), Other::Etcd) = (rule, self.other) else {
+
+        let (Some(rule), Baseline::Etcd) = (rule, self.baseline) else {
             return;
         };
         let factor = rule.factor();
-        self.ruled[rule as usize] += 1;
-        let fast = faster.partial_cmp(&factor);
-        if !fast.is_some_and(Ordering::is_ge) {
-            self.broken.push(format!(
-                "{name} is {faster:.2} times as fast as etcd, not {factor:.0}"
+        self.lines_by_rule[rule as usize] += 1;
+        let order = rate_ratio.partial_cmp(&factor);
+        if !order.is_some_and(Ordering::is_ge) {
+            self.violations.push(format!(
+                "{name} is {rate_ratio:.2} times as fast as etcd, not {factor:.0}"
             ));
         }
     }
 
     /// Prints one line of the table without checking limits.
-    fn figures(&mut self, name: &str, figures: &Figures) -> Measured {
+    fn print_line(&mut self, name: &str, figures: &LineTurns) -> Ratios {
         let ours = |figure: Figure| median(figures.ours.iter().map(figure));
         let theirs = |figure: Figure| median(figures.theirs.iter().map(figure));
         let rate: Figure = |turn| turn.per_second;
         let cpu: Figure = |turn| turn.cpu_micros;
-        let [rate_spread, spread] = [rate, cpu].map(|figure| {
+        let [rate_spread, cpu_spread] = [rate, cpu].map(|figure| {
             spread(figures.ours.iter().map(figure)).max(spread(figures.theirs.iter().map(figure)))
         });
-        let faster = ours(rate) / theirs(rate);
+
+        let rate_ratio = ours(rate) / theirs(rate);
         let cpu_ratio = ours(cpu) / theirs(cpu);
         self.print(&format!(
-            "{name:<23} {:>9.0} {:>9.0} {faster:>7.2} | {:>9.1} {:>9.1} {cpu_ratio:>6.2} {:>6.0}% | \
+            "{name:<23} {:>9.0} {:>9.0} {rate_ratio:>7.2} | {:>9.1} {:>9.1} {cpu_ratio:>6.2} {:>6.0}% | \
              {:>7.2} {:>7.2} | {:>7.2} {:>7.2}",
             ours(rate),
             theirs(rate),
             ours(cpu),
             theirs(cpu),
-            100.0 * spread,
+            100.0 * cpu_spread,
             ours(|turn| turn.p50_millis),
             theirs(|turn| turn.p50_millis),
             ours(|turn| turn.p99_millis),
             theirs(|turn| turn.p99_millis),
         ));
-        Measured {
-            faster,
+
+        Ratios {
+            rate_ratio,
             cpu_ratio,
-            spread,
+            cpu_spread,
             rate_spread,
         }
     }
 
     /// Checks a figure against its upper limit.
-    pub fn check_limit(&mut self, what: &str, figure: f64, most: f64) {
+    pub fn check_limit(&mut self, what: &str, figure: f64, limit: f64) {
         self.lines += 1;
         // NaN fails the check too.
-        let within = figure.partial_cmp(&most);
-        if !within.is_some_and(Ordering::is_le) {
-            self.broken
-                .push(format!("{what}: {figure:.2}, not {most:.2}"));
+        let order = figure.partial_cmp(&limit);
+        if !order.is_some_and(Ordering::is_le) {
+            self.violations
+                .push(format!("{what}: {figure:.2}, not {limit:.2}"));
         }
     }
 
     /// Prints the memory of both servers.
-    pub fn memory(&mut self, stage: &str, when: &str, ours: f64, theirs: f64) {
+    pub fn print_memory(&mut self, stage: &str, when: &str, ours: f64, theirs: f64) {
         self.print(&format!(
             "rss, {stage}, {when}: cairn {ours:.0} MiB, {} {theirs:.0} MiB ({:.2})",
-            self.other.name(),
+            self.baseline.name(),
             ours / theirs
         ));
     }
 
     /// Prints a latency of both servers, in milliseconds.
-    pub fn latency(&mut self, what: &str, ours: f64, theirs: f64) {
-        let other = self.other.name();
+    pub fn print_latency(&mut self, what: &str, ours: f64, theirs: f64) {
+        let baseline = self.baseline.name();
         self.print(&format!(
-            "{what}: cairn {ours:.0} ms, {other} {theirs:.0} ms"
+            "{what}: cairn {ours:.0} ms, {baseline} {theirs:.0} ms"
         ));
     }
 
     /// Prints the seconds from process start to the first response.
-    pub fn restart(&mut self, name: &str, ours: &[f64], theirs: &[f64]) {
+    pub fn print_restart(&mut self, name: &str, ours: &[f64], theirs: &[f64]) {
         let ours = median(ours.iter().copied());
         let theirs = median(theirs.iter().copied());
         self.print(&format!(
             "{name}, start to first answer: cairn {ours:.2} s, {} {theirs:.2} s ({:.2})",
-            self.other.name(),
+            self.baseline.name(),
             ours / theirs
         ));
     }
 
     /// Reports whether the table meets all limits.
-    pub fn verdict(&mut self) -> bool {
-        let mut kept = format!(
+    pub fn print_verdict(&mut self) -> bool {
+        let mut success_text = format!(
             "no line of {} uses more CPU than {} or is slower, beyond the spread",
             self.lines,
-            self.other.name()
+            self.baseline.name()
         );
-        if self.other == Other::Etcd {
+        if self.baseline == Baseline::Etcd {
             let _ = write!(
-                kept,
+                success_text,
                 "; {} lists at least {LIST_FACTOR}x; {} counts at 1M keys at least {LARGE_COUNT_FACTOR}x",
-                self.ruled[Rule::List as usize],
-                self.ruled[Rule::LargeCount as usize],
+                self.lines_by_rule[Rule::List as usize],
+                self.lines_by_rule[Rule::LargeCount as usize],
             );
         }
-        self.conclude(&kept)
+        self.conclude(&success_text)
     }
 
-    /// Prints the limits that were exceeded, or `kept` if there are none. Without any checked line it prints that
+    /// Prints the limits that were exceeded, or `success_text` if there are none. Without any checked line it prints that
     /// instead.
-    pub fn conclude(&mut self, kept: &str) -> bool {
-        let broken = std::mem::take(&mut self.broken);
-        for problem in &broken {
+    pub fn conclude(&mut self, success_text: &str) -> bool {
+        let violations = std::mem::take(&mut self.violations);
+        for problem in &violations {
             self.print(&format!("BROKEN: {problem}"));
         }
-        let verdict = match (self.lines, broken.len()) {
+
+        let verdict = match (self.lines, violations.len()) {
             (0, _) => "nothing was measured under a rule".to_owned(),
-            (_, 0) => format!("kept: {kept}"),
-            (_, broken) => format!("{broken} rules are broken"),
+            (_, 0) => format!("kept: {success_text}"),
+            (_, violations) => format!("{violations} rules are broken"),
         };
         self.print(&verdict);
-        broken.is_empty()
+        violations.is_empty()
     }
 
     /// Writes the report to a file.
-    pub fn keep(&self, path: &Path) {
+    pub fn save(&self, path: &Path) {
         fs::write(path, &self.text).unwrap();
         println!("kept in {}", path.display());
     }
@@ -299,19 +305,19 @@ impl Report {
     }
 }
 
-impl Other {
+impl Baseline {
     /// The kind of server to run.
     pub fn kind(self) -> Kind {
         match self {
             Self::Etcd => Kind::Etcd,
-            Self::Before => Kind::CairnBefore(e2e::previous::newest()),
+            Self::PreviousRelease => Kind::CairnBefore(e2e::previous::newest()),
         }
     }
 
     fn name(self) -> &'static str {
         match self {
             Self::Etcd => "etcd",
-            Self::Before => "before",
+            Self::PreviousRelease => "before",
         }
     }
 }
@@ -325,22 +331,23 @@ impl Rule {
     }
 }
 
-fn sorted(of: impl Iterator<Item = f64>) -> Vec<f64> {
-    let mut values: Vec<f64> = of.collect();
+fn sorted(figures: impl Iterator<Item = f64>) -> Vec<f64> {
+    let mut values: Vec<f64> = figures.collect();
     values.sort_by(f64::total_cmp);
     values
 }
 
-pub fn median(of: impl Iterator<Item = f64>) -> f64 {
-    let values = sorted(of);
+pub fn median(figures: impl Iterator<Item = f64>) -> f64 {
+    let values = sorted(figures);
     values[values.len() / 2]
 }
 
 /// The spread of a figure over the turns, as a share of its median.
-fn spread(of: impl Iterator<Item = f64>) -> f64 {
-    let values = sorted(of);
+fn spread(figures: impl Iterator<Item = f64>) -> f64 {
+    let values = sorted(figures);
     let outliers = usize::from(values.len() >= TURNS_FOR_OUTLIERS);
-    let (low, high) = (values[outliers], values[values.len() - 1 - outliers]);
+    let low = values[outliers];
+    let high = values[values.len() - 1 - outliers];
     (high - low) / values[values.len() / 2]
 }
 
@@ -377,37 +384,47 @@ mod tests {
             .collect()
     }
 
-    fn kept(rule: Option<Rule>, rate: f64, cpu: f64) -> bool {
-        kept_beside(Other::Etcd, rule, rate, cpu)
+    fn meets_limits(rule: Option<Rule>, rate: f64, cpu: f64) -> bool {
+        meets_limits_against(Baseline::Etcd, rule, rate, cpu)
     }
 
-    fn kept_beside(other: Other, rule: Option<Rule>, rate: f64, cpu: f64) -> bool {
-        let mut report = Report::beside(other);
-        let even = [1.0; 5];
-        let figures = Figures {
+    fn meets_limits_against(baseline: Baseline, rule: Option<Rule>, rate: f64, cpu: f64) -> bool {
+        let mut report = Report::new(baseline);
+        let ones = [1.0; 5];
+        let figures = LineTurns {
             ours: turns(
-                even.map(|one| one * rate),
+                ones.map(|unit| unit * rate),
                 [0.1, 0.95, 1.0, 1.05, 9.0].map(|c| c * cpu),
             ),
-            theirs: turns(even, even),
+            theirs: turns(ones, ones),
         };
-        report.line("a line", rule, &figures);
-        report.verdict()
+        report.check_line("a line", rule, &figures);
+        report.print_verdict()
     }
 
     #[test]
-    fn rules_are_kept_or_broken() {
-        assert!(kept(None, 0.97, 1.0));
-        assert!(!kept(None, 0.9, 1.0));
-        assert!(kept(None, 1.0, 1.09));
-        assert!(!kept(None, 1.0, 1.2));
-        assert!(!kept(None, 1.0, f64::NAN));
-        assert!(kept(Some(Rule::List), 3.0, 1.0));
-        assert!(!kept(Some(Rule::List), 2.9, 1.0));
-        assert!(kept(Some(Rule::LargeCount), 100.0, 1.0));
-        assert!(!kept(Some(Rule::LargeCount), 99.0, 1.0));
+    fn verdict_follows_rate_and_cpu_limits() {
+        assert!(meets_limits(None, 0.97, 1.0));
+        assert!(!meets_limits(None, 0.9, 1.0));
+        assert!(meets_limits(None, 1.0, 1.09));
+        assert!(!meets_limits(None, 1.0, 1.2));
+        assert!(!meets_limits(None, 1.0, f64::NAN));
+        assert!(meets_limits(Some(Rule::List), 3.0, 1.0));
+        assert!(!meets_limits(Some(Rule::List), 2.9, 1.0));
+        assert!(meets_limits(Some(Rule::LargeCount), 100.0, 1.0));
+        assert!(!meets_limits(Some(Rule::LargeCount), 99.0, 1.0));
         // The speed limits do not apply against an earlier Cairn.
-        assert!(kept_beside(Other::Before, Some(Rule::List), 1.0, 1.0));
-        assert!(!kept_beside(Other::Before, Some(Rule::List), 1.0, 1.2));
+        assert!(meets_limits_against(
+            Baseline::PreviousRelease,
+            Some(Rule::List),
+            1.0,
+            1.0
+        ));
+        assert!(!meets_limits_against(
+            Baseline::PreviousRelease,
+            Some(Rule::List),
+            1.0,
+            1.2
+        ));
     }
 }

@@ -5,9 +5,9 @@
 use std::time::{Duration, Instant};
 
 use crate::{
+    cluster::{Cluster, VALUE_BYTES, half_random_put},
     report::{Report, Turn, median},
-    side::{Side, VALUE, half_random_put},
-    work::{self, Watched, Work},
+    workload::{self, Watchers, Workload},
 };
 
 /// Maximum CPU per request, as a multiple of that on the smallest store. A request touches the same number of rows, but
@@ -25,11 +25,11 @@ const MAX_LATENCY_RATIO: f64 = 3.0;
 /// turn does not show.
 const MAX_STALL_MILLIS: f64 = 1000.0;
 /// The number of keys that are overwritten before the compaction.
-const SUPERSEDED: u64 = 200_000;
+const OVERWRITTEN_KEYS: u64 = 200_000;
 /// The number of baseline turns before a long operation.
 const BASELINE_TURNS: usize = 20;
 /// Timeout for a learner to catch up.
-const CATCH_UP: Duration = Duration::from_secs(900);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The number of watch streams and of leases. `--quick` has a tenth of each.
 const WATCH_STREAMS: usize = 10_000;
@@ -50,7 +50,7 @@ const fn store(name: &'static str, keys: u64, value: usize) -> Store {
 }
 
 /// The baselines for the large stores. They are small, but hold more than one page of a list.
-const BASE: [Store; 2] = [
+const SMALL: [Store; 2] = [
     store("10k x 128 B", 10_000, 128),
     store("10k x 2 KiB", 10_000, 2048),
 ];
@@ -65,12 +65,13 @@ const QUICK: [Store; 2] = [
     store("50k x 2 KiB", 50_000, 2048),
 ];
 
-const LINES: [(&str, Work, usize); 5] = [
-    ("put-64", Work::Put, 64),
-    ("get-64", Work::Get, 64),
-    ("txn-64", Work::Txn, 64),
-    ("list-1000", Work::ListSome, 8),
-    ("count", Work::Count, 8),
+/// Name, workload and number of clients.
+const LINES: [(&str, Workload, usize); 5] = [
+    ("put-64", Workload::Put, 64),
+    ("get-64", Workload::Get, 64),
+    ("txn-64", Workload::Txn, 64),
+    ("list-1000", Workload::ListPage, 8),
+    ("count", Workload::Count, 8),
 ];
 
 /// The names of the parts, for `--only`: the two large stores, then the streams and the leases.
@@ -78,7 +79,7 @@ pub const PARTS: [&str; 4] = ["short-values", "long-values", "streams", "leases"
 
 /// Measures the parts in `only`, or all if that is empty.
 pub async fn run(report: &mut Report, quick: bool, only: &[String]) {
-    let [short, long, streams, many_leases] =
+    let [has_short_values, has_long_values, has_streams, has_leases] =
         PARTS.map(|part| only.is_empty() || only.iter().any(|name| name == part));
     let large = if quick { QUICK } else { LARGE };
     let (turns, time) = if quick {
@@ -86,86 +87,121 @@ pub async fn run(report: &mut Report, quick: bool, only: &[String]) {
     } else {
         (3, Duration::from_secs(2))
     };
+
     report.print(&format!(
         "{:<14} {:<10} {:>9} {:>9} {:>6} {:>8} {:>8}",
         "store", "line", "per s", "cpu us", "ratio", "p50", "p99"
     ));
-    let stores = BASE.iter().zip(&large).zip([short, long]);
+
+    let stores = SMALL
+        .iter()
+        .zip(&large)
+        .zip([has_short_values, has_long_values]);
     for ((small, large), _) in stores.filter(|(_, is_measured)| *is_measured) {
-        let mut base = Vec::new();
+        let mut small_store_cpu = Vec::new();
         for store in [small, large] {
-            let mut side = Side::start(e2e::Kind::Cairn, 1, store.value).await;
-            fill(report, &side, store).await;
-            let mut lines = Vec::new();
-            for (name, work, clients) in LINES {
-                let turn = measure(&side, work, clients, turns, time).await;
-                lines.push(turn.cpu_micros);
-                let ratio = base.get(lines.len() - 1).map(|base| turn.cpu_micros / base);
-                print(report, store.name, name, &turn, ratio.unwrap_or(1.0));
+            let mut cluster = Cluster::start(e2e::Kind::Cairn, 1, store.value).await;
+            fill(report, &cluster, store).await;
+
+            let mut cpu_per_line = Vec::new();
+            for (name, workload, clients) in LINES {
+                let turn = measure(&cluster, workload, clients, turns, time).await;
+                cpu_per_line.push(turn.cpu_micros);
+                let ratio = small_store_cpu
+                    .get(cpu_per_line.len() - 1)
+                    .map(|small_store_cpu| turn.cpu_micros / small_store_cpu);
+                print_row(report, store.name, name, &turn, ratio.unwrap_or(1.0));
                 if let Some(ratio) = ratio {
                     let what = format!("CPU of {name}, {} to {}", store.name, small.name);
                     report.check_limit(&what, ratio, MAX_CPU_RATIO);
                 }
             }
-            if base.is_empty() {
-                base = lines;
+
+            if small_store_cpu.is_empty() {
+                small_store_cpu = cpu_per_line;
                 continue;
             }
-            restart(report, &mut side, store.name).await;
-            side.fill("many/", SUPERSEDED.min(store.keys)).await;
-            puts_beside(report, &side, store, time, "compaction", side.compact()).await;
-            side.settle().await;
-            puts_beside(report, &side, store, time, "defrag", side.defragment()).await;
-            catch_up(report, &mut side, store, time).await;
+            restart(report, &mut cluster, store.name).await;
+            cluster
+                .fill("many/", OVERWRITTEN_KEYS.min(store.keys))
+                .await;
+            measure_puts_during(
+                report,
+                &cluster,
+                store,
+                time,
+                "compaction",
+                cluster.compact(),
+            )
+            .await;
+            cluster.wait_until_idle().await;
+            measure_puts_during(
+                report,
+                &cluster,
+                store,
+                time,
+                "defrag",
+                cluster.defragment(),
+            )
+            .await;
+            catch_up(report, &mut cluster, store, time).await;
         }
     }
+
     let divisor = if quick { 10 } else { 1 };
-    if streams {
-        watch_streams(report, WATCH_STREAMS / divisor, time).await;
+    if has_streams {
+        measure_watch_streams(report, WATCH_STREAMS / divisor, time).await;
     }
-    if many_leases {
-        leases(report, LEASES / divisor, turns, time).await;
+    if has_leases {
+        measure_leases(report, LEASES / divisor, turns, time).await;
     }
 }
 
 /// Measures streams with one watcher each, which all get every event.
-async fn watch_streams(report: &mut Report, count: usize, time: Duration) {
+async fn measure_watch_streams(report: &mut Report, count: usize, time: Duration) {
     let name = format!("{}k streams", count / 1000);
-    let mut side = Side::start(e2e::Kind::Cairn, 1, VALUE).await;
-    side.connect(WATCH_CONNECTIONS).await;
-    let watched = Watched::open(&side, count, 1).await;
-    print(
+    let mut cluster = Cluster::start(e2e::Kind::Cairn, 1, VALUE_BYTES).await;
+    cluster.connect(WATCH_CONNECTIONS).await;
+    let watched = Watchers::open(&cluster, count, 1).await;
+    print_row(
         report,
         &name,
         "events",
-        &watched.turn(&side, 2 * time).await,
+        &watched.turn(&cluster, 2 * time).await,
         1.0,
     );
-    report.print(&format!("{name:<14} rss {:.0} MiB", side.rss_mib()));
+    report.print(&format!("{name:<14} rss {:.0} MiB", cluster.rss_mib()));
 }
 
 /// Measures renewals and puts before and after many leases are granted, and a restart with them.
-async fn leases(report: &mut Report, count: usize, turns: usize, time: Duration) {
+async fn measure_leases(report: &mut Report, count: usize, turns: usize, time: Duration) {
     let name = format!("{}k leases", count / 1000);
-    let mut side = Side::start(e2e::Kind::Cairn, 1, VALUE).await;
-    let lines = [("renew-64", Work::KeepAlive), ("put-64", Work::Put)];
+    let mut cluster = Cluster::start(e2e::Kind::Cairn, 1, VALUE_BYTES).await;
+
+    let lines = [("renew-64", Workload::KeepAlive), ("put-64", Workload::Put)];
     let mut before = Vec::new();
-    for (_, work) in lines {
-        before.push(measure(&side, work, 64, turns, time).await.cpu_micros);
+    for (_, workload) in lines {
+        before.push(
+            measure(&cluster, workload, 64, turns, time)
+                .await
+                .cpu_micros,
+        );
     }
-    let granted = work::grant_leases(&side, count, LEASE_CLIENTS).await;
-    print(report, &name, "grant", &granted, 1.0);
-    for ((line, work), before) in lines.into_iter().zip(before) {
-        let turn = measure(&side, work, 64, turns, time).await;
+
+    let granted = workload::grant_leases(&cluster, count, LEASE_CLIENTS).await;
+    print_row(report, &name, "grant", &granted, 1.0);
+    for ((line, workload), before) in lines.into_iter().zip(before) {
+        let turn = measure(&cluster, workload, 64, turns, time).await;
         let ratio = turn.cpu_micros / before;
-        print(report, &name, line, &turn, ratio);
+        print_row(report, &name, line, &turn, ratio);
         report.check_limit(&format!("CPU of {line} with {name}"), ratio, MAX_CPU_RATIO);
     }
-    restart(report, &mut side, &name).await;
+
+    restart(report, &mut cluster, &name).await;
 }
 
 /// Reports whether all limits are met.
-pub fn verdict(report: &mut Report) -> bool {
+pub fn print_verdict(report: &mut Report) -> bool {
     report.conclude(&format!(
         "CPU per request at most {MAX_CPU_RATIO} times that of 10k keys, a start in {MAX_START_SECONDS} s, at most \
          {MAX_SENDING_CPU_RATIO} times the CPU while a snapshot is sent, puts answered at most \
@@ -174,87 +210,99 @@ pub fn verdict(report: &mut Report) -> bool {
     ))
 }
 
-fn print(report: &mut Report, store: &str, line: &str, turn: &Turn, ratio: f64) {
+fn print_row(report: &mut Report, store: &str, line: &str, turn: &Turn, ratio: f64) {
     report.print(&format!(
         "{store:<14} {line:<10} {:>9.0} {:>9.1} {ratio:>6.2} {:>8.2} {:>8.2}",
         turn.per_second, turn.cpu_micros, turn.p50_millis, turn.p99_millis
     ));
 }
 
-async fn fill(report: &mut Report, side: &Side, store: &Store) {
-    let (began, before) = (Instant::now(), side.cpu());
+async fn fill(report: &mut Report, cluster: &Cluster, store: &Store) {
+    let began = Instant::now();
+    let before = cluster.cpu();
     // Values of one byte would leave almost nothing on the disk.
-    side.fill_with("many/", store.keys, half_random_put).await;
+    cluster
+        .fill_with("many/", store.keys, half_random_put)
+        .await;
     let seconds = began.elapsed().as_secs_f64();
-    side.settle().await;
+    cluster.wait_until_idle().await;
     report.print(&format!(
         "{:<14} filled in {seconds:.1} s, idle after {:.1} s, {:.1} us of CPU for a key, rss {:.0} MiB",
         store.name,
         began.elapsed().as_secs_f64(),
-        (side.cpu() - before) * 1e6 / store.keys as f64,
-        side.rss_mib()
+        (cluster.cpu() - before) * 1e6 / store.keys as f64,
+        cluster.rss_mib()
     ));
 }
 
 /// Runs several turns on an idle server, and returns their medians.
-async fn measure(side: &Side, work: Work, clients: usize, turns: usize, time: Duration) -> Turn {
-    side.settle().await;
-    work::turn(side, work, clients, time / 4).await;
+async fn measure(
+    cluster: &Cluster,
+    workload: Workload,
+    clients: usize,
+    turns: usize,
+    time: Duration,
+) -> Turn {
+    cluster.wait_until_idle().await;
+    workload::turn(cluster, workload, clients, time / 4).await;
     let mut all = Vec::new();
     for _ in 0..turns {
-        all.push(work::turn(side, work, clients, time).await);
+        all.push(workload::turn(cluster, workload, clients, time).await);
     }
-    let of = |figure: fn(&Turn) -> f64| median(all.iter().map(figure));
+    let median_of = |figure: fn(&Turn) -> f64| median(all.iter().map(figure));
     Turn {
-        units: of(|turn| turn.units),
-        per_second: of(|turn| turn.per_second),
-        cpu_micros: of(|turn| turn.cpu_micros),
-        p50_millis: of(|turn| turn.p50_millis),
-        p99_millis: of(|turn| turn.p99_millis),
-        worst_millis: of(|turn| turn.worst_millis),
+        units: median_of(|turn| turn.units),
+        per_second: median_of(|turn| turn.per_second),
+        cpu_micros: median_of(|turn| turn.cpu_micros),
+        p50_millis: median_of(|turn| turn.p50_millis),
+        p99_millis: median_of(|turn| turn.p99_millis),
+        worst_millis: median_of(|turn| turn.worst_millis),
     }
 }
 
-async fn restart(report: &mut Report, side: &mut Side, name: &str) {
-    let mut taken = Vec::new();
+async fn restart(report: &mut Report, cluster: &mut Cluster, name: &str) {
+    let mut durations = Vec::new();
     for _ in 0..3 {
-        taken.push(side.restart().await);
+        durations.push(cluster.restart().await);
     }
-    let seconds = median(taken.into_iter());
+    let seconds = median(durations.into_iter());
     report.print(&format!(
         "{name:<14} start to first answer {seconds:.2} s, rss {:.0} MiB",
-        side.rss_mib()
+        cluster.rss_mib()
     ));
     report.check_limit(&format!("start of {name}"), seconds, MAX_START_SECONDS);
 }
 
 /// Measures a long operation under write load. One slow turn in a minute is caused by the machine as often as by the
 /// operation, so the report also shows the turns before it.
-async fn puts_beside(
+async fn measure_puts_during(
     report: &mut Report,
-    side: &Side,
+    cluster: &Cluster,
     store: &Store,
     time: Duration,
     name: &str,
     operation: impl Future<Output = ()> + Send + 'static,
 ) {
-    let puts = || work::turn(side, Work::Put, 64, time / 4);
+    let puts = || workload::turn(cluster, Workload::Put, 64, time / 4);
     let mut before = Vec::new();
     for _ in 0..BASELINE_TURNS {
         before.push(puts().await.p99_millis);
     }
+
     let began = Instant::now();
     let running = tokio::spawn(async move {
         operation.await;
         began.elapsed()
     });
-    let (mut beside, mut slowest) = (Vec::new(), 0.0);
+    let mut during = Vec::new();
+    let mut slowest = 0.0;
     while !running.is_finished() {
         let turn = puts().await;
-        beside.push(turn.p99_millis);
+        during.push(turn.p99_millis);
         slowest = turn.worst_millis.max(slowest);
     }
-    let taken = running.await.unwrap().as_secs_f64();
+    let seconds = running.await.unwrap().as_secs_f64();
+
     let summarize = |turns: &[f64]| {
         let worst = turns.iter().copied().fold(0.0, f64::max);
         format!(
@@ -264,45 +312,52 @@ async fn puts_beside(
         )
     };
     report.print(&format!(
-        "{:<14} {name} {taken:.1} s; p99 of puts {} before, {} beside it; slowest put {slowest:.0} ms",
+        "{:<14} {name} {seconds:.1} s; p99 of puts {} before, {} beside it; slowest put {slowest:.0} ms",
         store.name,
         summarize(&before),
-        summarize(&beside)
+        summarize(&during)
     ));
-    let [before, beside] = [before, beside].map(|turns| median(turns.into_iter()));
+
+    let [before, during] = [before, during].map(|turns| median(turns.into_iter()));
     let what = format!("p99 of puts beside the {name} of {}", store.name);
-    report.check_limit(&what, beside / before, MAX_LATENCY_RATIO);
+    report.check_limit(&what, during / before, MAX_LATENCY_RATIO);
     let what = format!("slowest put beside the {name} of {}", store.name);
     report.check_limit(&what, slowest, MAX_STALL_MILLIS);
 }
 
 /// Adds a learner that needs a full snapshot, while clients continue.
-async fn catch_up(report: &mut Report, side: &mut Side, store: &Store, time: Duration) {
-    let work = [Work::Put, Work::Get];
+async fn catch_up(report: &mut Report, cluster: &mut Cluster, store: &Store, time: Duration) {
+    let workloads = [Workload::Put, Workload::Get];
     // The merges that follow the compaction would count for the baseline.
-    side.settle().await;
+    cluster.wait_until_idle().await;
     let mut before = Vec::new();
-    for work in work {
-        before.push(leader_turn(side, work, time).await);
+    for workload in workloads {
+        before.push(leader_turn(cluster, workload, time).await);
     }
-    side.add_learner().await;
+
+    cluster.add_learner().await;
     let began = Instant::now();
     let mut during: [Vec<Turn>; 2] = Default::default();
-    while !side.newest_serves() {
-        assert!(began.elapsed() < CATCH_UP, "the learner does not catch up");
-        for (work, turns) in work.into_iter().zip(&mut during) {
-            turns.push(leader_turn(side, work, time / 3).await);
+    while !cluster.is_newest_member_ready() {
+        assert!(
+            began.elapsed() < CATCH_UP_TIMEOUT,
+            "the learner does not catch up"
+        );
+        for (workload, turns) in workloads.into_iter().zip(&mut during) {
+            turns.push(leader_turn(cluster, workload, time / 3).await);
         }
     }
-    let taken = began.elapsed().as_secs_f64();
-    for (at, (name, turns)) in ["put", "get"].into_iter().zip(&during).enumerate() {
-        let of = |figure: fn(&Turn) -> f64| median(turns.iter().map(figure));
-        let (cpu, p99) = (of(|turn| turn.cpu_micros), of(|turn| turn.p99_millis));
-        let cpu_ratio = cpu / before[at].cpu_micros;
+
+    let seconds = began.elapsed().as_secs_f64();
+    for (index, (name, turns)) in ["put", "get"].into_iter().zip(&during).enumerate() {
+        let median_of = |figure: fn(&Turn) -> f64| median(turns.iter().map(figure));
+        let cpu = median_of(|turn| turn.cpu_micros);
+        let p99 = median_of(|turn| turn.p99_millis);
+        let cpu_ratio = cpu / before[index].cpu_micros;
         report.print(&format!(
-            "{:<14} snapshot to a learner in {taken:.0} s; {name}: leader's CPU {cpu:.1} us \
+            "{:<14} snapshot to a learner in {seconds:.0} s; {name}: leader's CPU {cpu:.1} us \
              ({cpu_ratio:.2} times), p99 {p99:.2} ms ({:.2} before)",
-            store.name, before[at].p99_millis
+            store.name, before[index].p99_millis
         ));
         let what = format!("CPU of {name} while {} is sent", store.name);
         report.check_limit(&what, cpu_ratio, MAX_SENDING_CPU_RATIO);
@@ -310,11 +365,11 @@ async fn catch_up(report: &mut Report, side: &mut Side, store: &Store, time: Dur
 }
 
 /// Runs a turn and counts only the CPU of the first member.
-async fn leader_turn(side: &Side, work: Work, time: Duration) -> Turn {
-    let cpu = side.first_cpu();
-    let turn = work::turn(side, work, 64, time).await;
+async fn leader_turn(cluster: &Cluster, workload: Workload, time: Duration) -> Turn {
+    let cpu = cluster.first_member_cpu();
+    let turn = workload::turn(cluster, workload, 64, time).await;
     Turn {
-        cpu_micros: (side.first_cpu() - cpu) * 1e6 / turn.units.max(1.0),
+        cpu_micros: (cluster.first_member_cpu() - cpu) * 1e6 / turn.units.max(1.0),
         ..turn
     }
 }

@@ -19,14 +19,16 @@ pub struct ThreadUsage {
 
 impl Threads {
     /// Reads the threads of a process. One that ends meanwhile is left out.
-    pub fn of(pid: u32) -> Self {
-        let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
-        let threads = threads.filter_map(|thread| {
-            let read = |file| fs::read_to_string(thread.path().join(file)).ok();
-            let nanos: f64 = read("schedstat")?.split(' ').next()?.parse().ok()?;
-            let name = read("comm")?.trim_end().to_owned();
-            Some((thread.file_name().into_string().ok()?, (name, nanos / 1e9)))
-        });
+    pub fn read(pid: u32) -> Self {
+        let threads = fs::read_dir(format!("/proc/{pid}/task"))
+            .unwrap()
+            .flatten()
+            .filter_map(|thread| {
+                let read = |file| fs::read_to_string(thread.path().join(file)).ok();
+                let nanos: f64 = read("schedstat")?.split(' ').next()?.parse().ok()?;
+                let name = read("comm")?.trim_end().to_owned();
+                Some((thread.file_name().into_string().ok()?, (name, nanos / 1e9)))
+            });
         Self(threads.collect())
     }
 }
@@ -43,9 +45,11 @@ impl ThreadUsage {
 
     /// Microseconds per request, the busiest first.
     pub fn to_text(&self) -> String {
-        let threads = self.seconds.iter();
-        let threads = threads.map(|(name, seconds)| (name, seconds * 1e6 / self.requests));
-        let mut threads: Vec<_> = threads.collect();
+        let mut threads: Vec<_> = self
+            .seconds
+            .iter()
+            .map(|(name, seconds)| (name, seconds * 1e6 / self.requests))
+            .collect();
         threads.retain(|(_, micros)| *micros >= MIN_MICROS);
         threads.sort_by(|one, other| other.1.total_cmp(&one.1));
         let threads = threads
@@ -60,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn threads_of_one_name_are_summed_and_new_ones_count_from_zero() {
+    fn cpu_is_summed_by_thread_name() {
         let threads = |all: &[(&str, &str, f64)]| {
             let all = all
                 .iter()
@@ -81,6 +85,6 @@ mod tests {
         let mut usage = ThreadUsage::default();
         usage.add(&before, threads(&after), 1e6);
         assert_eq!(usage.to_text(), "worker 3.0, apply 2.0");
-        assert!(!Threads::of(std::process::id()).0.is_empty());
+        assert!(!Threads::read(std::process::id()).0.is_empty());
     }
 }

@@ -19,10 +19,10 @@ use tokio::{
 };
 use tonic::transport::Channel;
 
-use crate::side::{VALUE, put};
+use crate::cluster::{VALUE_BYTES, put};
 
 /// Time without a disruption: before the first one, between two, and after the last one.
-const CALM: Duration = Duration::from_secs(3);
+const QUIET_PERIOD: Duration = Duration::from_secs(3);
 /// The pause between two puts.
 const PUT_INTERVAL: Duration = Duration::from_millis(10);
 /// The client retries at the next member after this time.
@@ -35,14 +35,14 @@ type Disruption = fn(&mut [Server]);
 
 fn kill_leader(servers: &mut [Server]) {
     servers.last_mut().unwrap().kill();
-    std::thread::sleep(2 * CALM);
+    std::thread::sleep(2 * QUIET_PERIOD);
 }
 
 fn restart_all(servers: &mut [Server]) {
     for server in servers {
         server.stop();
         server.restart();
-        std::thread::sleep(CALM);
+        std::thread::sleep(QUIET_PERIOD);
     }
 }
 
@@ -64,33 +64,38 @@ async fn record(kind: Kind, disruption: Disruption) -> String {
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| Member::new(kind, name));
     let mut servers = Server::found(folder.path(), &members);
-    let (leader, ids) = (leader(servers[0].url()).await, ids(&servers).await);
+    let leader = leader(servers[0].url()).await;
+    let ids = ids(&servers).await;
     servers.swap(ids.iter().position(|id| *id == leader).unwrap(), 2);
     let channels: Vec<Channel> = servers.iter().map(|server| channel(server.url())).collect();
+
     let disrupted = spawn_blocking(move || {
-        std::thread::sleep(CALM);
+        std::thread::sleep(QUIET_PERIOD);
         disruption(&mut servers);
         servers
     });
+
     // Round robin, as etcd's Go client does it.
     let mut channels = channels.iter().cycle();
-    let (began, mut lines) = (Instant::now(), String::new());
+    let began = Instant::now();
+    let mut lines = String::new();
     while !disrupted.is_finished() {
         let sent = Instant::now();
         loop {
             let mut kv = KvClient::new(channels.next().unwrap().clone());
-            if let Ok(Ok(_)) = timeout(ATTEMPT_TIMEOUT, kv.put(put("timeline/", 0, VALUE))).await {
+            if let Ok(Ok(_)) =
+                timeout(ATTEMPT_TIMEOUT, kv.put(put("timeline/", 0, VALUE_BYTES))).await
+            {
                 break;
             }
             assert!(sent.elapsed() < PUT_TIMEOUT, "{kind:?} accepts no put");
         }
-        let (second, millis) = (
-            (sent - began).as_secs_f64(),
-            sent.elapsed().as_secs_f64() * 1e3,
-        );
+        let second = (sent - began).as_secs_f64();
+        let millis = sent.elapsed().as_secs_f64() * 1e3;
         writeln!(lines, "{second:.3}\t{millis:.3}").unwrap();
         sleep(PUT_INTERVAL).await;
     }
+
     drop(disrupted.await.unwrap());
     lines
 }

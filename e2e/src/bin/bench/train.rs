@@ -5,9 +5,10 @@ use std::time::Duration;
 use e2e::Kind;
 
 use crate::{
-    LINES, Stage, fill, foreign,
-    side::{Side, VALUE},
-    work::{self, Work},
+    LINES, Stage,
+    cluster::{Cluster, VALUE_BYTES},
+    fill, foreign,
+    workload::{self, Workload},
 };
 
 /// How long each line runs. The compiler needs only the proportions.
@@ -16,19 +17,19 @@ const TURN: Duration = Duration::from_secs(2);
 /// Runs each line with both load generators, then snapshots and a compaction. The servers write their counts when they
 /// exit.
 pub async fn run() {
-    for stage in [Stage::One, Stage::Three] {
-        let mut side = Side::start(Kind::Cairn, stage.members(), VALUE).await;
-        fill(&side, stage).await;
+    for stage in [Stage::OneMember, Stage::ThreeMembers] {
+        let mut cluster = Cluster::start(Kind::Cairn, stage.members(), VALUE_BYTES).await;
+        fill(&cluster, stage).await;
         for line in LINES.iter().filter(|line| line.stage == stage) {
             println!("{}", line.name);
-            side.connect(line.connections).await;
-            work::turn(&side, line.work, line.clients, TURN).await;
-            if foreign::has(line) {
-                foreign::turn(&side, line);
+            cluster.connect(line.connections).await;
+            workload::turn(&cluster, line.workload, line.clients, TURN).await;
+            if foreign::supports(line) {
+                foreign::turn(&cluster, line);
             }
         }
-        work::turn(&side, Work::Snapshot, 1, TURN).await;
-        side.compact().await;
-        side.stop();
+        workload::turn(&cluster, Workload::Snapshot, 1, TURN).await;
+        cluster.compact().await;
+        cluster.stop();
     }
 }

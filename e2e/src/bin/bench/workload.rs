@@ -36,9 +36,9 @@ use tonic::{
 use tonic_prost::ProstCodec;
 
 use crate::{
-    PAGE,
+    PAGE_KEYS,
+    cluster::{Cluster, MAX_RESPONSE_BYTES, put},
     report::Turn,
-    side::{MAX_ANSWER, Side, put},
 };
 
 /// Keys that puts are spread over.
@@ -54,15 +54,15 @@ const WATCHED_PUTS: u64 = 8;
 
 /// The workload of one line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Work {
+pub enum Workload {
     /// Puts of one key.
     Put,
     /// Linearizable reads of one key.
     Get,
-    /// Lists of all of [`PAGE`] keys.
+    /// Lists of all of [`PAGE_KEYS`] keys.
     ListAll,
-    /// Lists of the first [`PAGE`] of many keys.
-    ListSome,
+    /// Lists of the first [`PAGE_KEYS`] of many keys.
+    ListPage,
     /// Counts of many keys.
     Count,
     /// Transactions of one put.
@@ -76,95 +76,106 @@ pub enum Work {
 }
 
 /// The samples of a turn: the seconds of each request (or round), and the total units of work.
-struct Done {
-    taken: Vec<f64>,
+struct Samples {
+    latencies: Vec<f64>,
     units: f64,
 }
 
 /// Runs a workload on a side for `time`.
-pub async fn turn(side: &Side, work: Work, clients: usize, time: Duration) -> Turn {
-    match work {
-        Work::Watch => {
-            let watched = Watched::open(side, clients, WATCHERS_PER_STREAM).await;
-            watched.turn(side, time).await
+pub async fn turn(cluster: &Cluster, workload: Workload, clients: usize, time: Duration) -> Turn {
+    match workload {
+        Workload::Watch => {
+            let watched = Watchers::open(cluster, clients, WATCHERS_PER_STREAM).await;
+            watched.turn(cluster, time).await
         }
-        _ => measure(side, clients_work(side, work, clients, time)).await,
+        _ => measure(cluster, run_clients(cluster, workload, clients, time)).await,
     }
 }
 
 /// Grants `count` leases, which do not expire during a run.
-pub async fn grant_leases(side: &Side, count: usize, clients: usize) -> Turn {
+pub async fn grant_leases(cluster: &Cluster, count: usize, clients: usize) -> Turn {
     let grant = async {
         let mut tasks = JoinSet::new();
         for client in 0..clients {
-            let mut lease = LeaseClient::new(side.channel(client));
+            let mut lease = LeaseClient::new(cluster.channel(client));
             tasks.spawn(async move {
-                let mut taken = Vec::new();
+                let mut latencies = Vec::new();
                 for _ in (client..count).step_by(clients) {
                     let began = Instant::now();
                     let request = LeaseGrantRequest { id: 0, ttl: TTL };
                     lease.lease_grant(request).await.unwrap();
-                    taken.push(began.elapsed().as_secs_f64());
+                    latencies.push(began.elapsed().as_secs_f64());
                 }
-                taken
+                latencies
             });
         }
-        Done::each(tasks.join_all().await.concat())
+        Samples::per_request(tasks.join_all().await.concat())
     };
-    measure(side, grant).await
+    measure(cluster, grant).await
 }
 
-async fn measure(side: &Side, work: impl Future<Output = Done>) -> Turn {
-    let before = side.cpu();
+async fn measure(cluster: &Cluster, workload: impl Future<Output = Samples>) -> Turn {
+    let before = cluster.cpu();
     let began = Instant::now();
-    let mut done = work.await;
+    let mut samples = workload.await;
     let elapsed = began.elapsed().as_secs_f64();
-    let cpu = side.cpu() - before;
-    done.taken.sort_by(f64::total_cmp);
-    let at = |share: f64| {
-        let at = (done.taken.len() as f64 * share) as usize;
-        let last = done.taken.len().saturating_sub(1);
-        done.taken.get(at.min(last)).copied().unwrap_or_default()
+    let cpu = cluster.cpu() - before;
+
+    samples.latencies.sort_by(f64::total_cmp);
+    let percentile = |share: f64| {
+        let index = (samples.latencies.len() as f64 * share) as usize;
+        let last = samples.latencies.len().saturating_sub(1);
+        samples
+            .latencies
+            .get(index.min(last))
+            .copied()
+            .unwrap_or_default()
     };
     Turn {
-        units: done.units,
-        per_second: done.units / elapsed,
-        cpu_micros: cpu * 1e6 / done.units.max(1.0),
-        p50_millis: at(0.5) * 1e3,
-        p99_millis: at(0.99) * 1e3,
-        worst_millis: at(1.0) * 1e3,
+        units: samples.units,
+        per_second: samples.units / elapsed,
+        cpu_micros: cpu * 1e6 / samples.units.max(1.0),
+        p50_millis: percentile(0.5) * 1e3,
+        p99_millis: percentile(0.99) * 1e3,
+        worst_millis: percentile(1.0) * 1e3,
     }
 }
 
-async fn clients_work(side: &Side, work: Work, clients: usize, time: Duration) -> Done {
+async fn run_clients(
+    cluster: &Cluster,
+    workload: Workload,
+    clients: usize,
+    time: Duration,
+) -> Samples {
     let stop = Arc::new(AtomicBool::new(false));
     let mut tasks = JoinSet::new();
     for client in 0..clients {
         let stop = Arc::clone(&stop);
-        let caller = Caller::new(side, client);
+        let caller = Caller::new(cluster, client);
         tasks.spawn(async move {
-            match work {
-                Work::KeepAlive => Done::each(caller.keep_alive(&stop).await),
-                Work::Snapshot => caller.snapshots(&stop).await,
-                _ => Done::each(caller.requests(work, &stop).await),
+            match workload {
+                Workload::KeepAlive => Samples::per_request(caller.keep_alive(&stop).await),
+                Workload::Snapshot => caller.snapshots(&stop).await,
+                _ => Samples::per_request(caller.requests(workload, &stop).await),
             }
         });
     }
+
     tokio::time::sleep(time).await;
     stop.store(true, Ordering::Relaxed);
-    let mut all = Done::each(Vec::new());
-    for done in tasks.join_all().await {
-        all.taken.extend(done.taken);
-        all.units += done.units;
+    let mut all = Samples::per_request(Vec::new());
+    for samples in tasks.join_all().await {
+        all.latencies.extend(samples.latencies);
+        all.units += samples.units;
     }
     all
 }
 
-impl Done {
+impl Samples {
     /// Each request is one unit.
-    fn each(taken: Vec<f64>) -> Self {
-        let units = taken.len() as f64;
-        Self { taken, units }
+    fn per_request(latencies: Vec<f64>) -> Self {
+        let units = latencies.len() as f64;
+        Self { latencies, units }
     }
 }
 
@@ -177,12 +188,12 @@ struct Caller {
 }
 
 impl Caller {
-    fn new(side: &Side, client: usize) -> Self {
+    fn new(cluster: &Cluster, client: usize) -> Self {
         Self {
             client: client as u64,
-            channel: side.channel(client),
-            kv: side.kv(client),
-            value: side.value(),
+            channel: cluster.channel(client),
+            kv: cluster.kv(client),
+            value: cluster.value(),
         }
     }
 
@@ -191,23 +202,23 @@ impl Caller {
     }
 
     /// Sends requests sequentially until `stop` is set. Returns the seconds that each took.
-    async fn requests(mut self, work: Work, stop: &AtomicBool) -> Vec<f64> {
-        let mut taken = Vec::new();
+    async fn requests(mut self, workload: Workload, stop: &AtomicBool) -> Vec<f64> {
+        let mut latencies = Vec::new();
         let mut n = 0;
         while !stop.load(Ordering::Relaxed) {
             let key = self.client * CLIENT_STEP + n;
             n += 1;
             let began = Instant::now();
-            self.request(work, key).await;
-            taken.push(began.elapsed().as_secs_f64());
+            self.request(workload, key).await;
+            latencies.push(began.elapsed().as_secs_f64());
         }
-        taken
+        latencies
     }
 
-    async fn request(&mut self, work: Work, key: u64) {
-        match work {
-            Work::Put => drop(self.kv.put(self.put("put/", key)).await.unwrap()),
-            Work::Txn => {
+    async fn request(&mut self, workload: Workload, key: u64) {
+        match workload {
+            Workload::Put => drop(self.kv.put(self.put("put/", key)).await.unwrap()),
+            Workload::Txn => {
                 let put = Request::RequestPut(self.put("txn/", key));
                 let request = TxnRequest {
                     success: vec![RequestOp { request: Some(put) }],
@@ -216,36 +227,41 @@ impl Caller {
                 drop(self.kv.txn(request).await.unwrap());
             }
             _ => {
-                let answer = outline(self.channel.clone(), work, key).await.unwrap();
-                let (found, count) = (answer.kvs, answer.count);
-                let right = match work {
-                    Work::Get => (found, count) == (1, 1),
-                    Work::ListAll => (found, count) == (PAGE, PAGE),
-                    Work::ListSome => found == PAGE && count > PAGE,
-                    _ => found == 0 && count > PAGE,
+                let response = read_range(self.channel.clone(), workload, key)
+                    .await
+                    .unwrap();
+                let found = response.kvs;
+                let count = response.count;
+                let is_expected = match workload {
+                    Workload::Get => (found, count) == (1, 1),
+                    Workload::ListAll => (found, count) == (PAGE_KEYS, PAGE_KEYS),
+                    Workload::ListPage => found == PAGE_KEYS && count > PAGE_KEYS,
+                    _ => found == 0 && count > PAGE_KEYS,
                 };
-                assert!(right, "{work:?} found {found} of {count}");
+                assert!(is_expected, "{workload:?} found {found} of {count}");
             }
         }
     }
 
-    async fn snapshots(self, stop: &AtomicBool) -> Done {
-        let mut client = MaintenanceClient::new(self.channel).max_decoding_message_size(MAX_ANSWER);
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+    async fn snapshots(self, stop: &AtomicBool) -> Samples {
+        let mut client =
+            MaintenanceClient::new(self.channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let mut latencies = Vec::new();
+        let mut bytes = 0;
         loop {
             let began = Instant::now();
-            let mut answers = client
+            let mut responses = client
                 .snapshot(SnapshotRequest {})
                 .await
                 .unwrap()
                 .into_inner();
-            while let Some(answer) = answers.message().await.unwrap() {
-                bytes += answer.blob.len();
+            while let Some(response) = responses.message().await.unwrap() {
+                bytes += response.blob.len();
             }
-            taken.push(began.elapsed().as_secs_f64());
+            latencies.push(began.elapsed().as_secs_f64());
             if stop.load(Ordering::Relaxed) {
                 let units = bytes as f64 / 1e6;
-                return Done { taken, units };
+                return Samples { latencies, units };
             }
         }
     }
@@ -255,50 +271,58 @@ impl Caller {
         let id = self.client as i64 + 1;
         // The lease may exist from an earlier turn.
         let _ = lease.lease_grant(LeaseGrantRequest { id, ttl: TTL }).await;
+
         let (requests, outbound) = mpsc::channel(1);
         requests.send(LeaseKeepAliveRequest { id }).await.unwrap();
         let stream = ReceiverStream::new(outbound);
-        let mut answers = lease.lease_keep_alive(stream).await.unwrap().into_inner();
-        let mut taken = Vec::new();
+        let mut responses = lease.lease_keep_alive(stream).await.unwrap().into_inner();
+
+        let mut latencies = Vec::new();
         let mut began = Instant::now();
-        while let Some(answer) = answers.message().await.unwrap() {
-            assert_eq!(answer.ttl, TTL);
-            taken.push(began.elapsed().as_secs_f64());
+        while let Some(response) = responses.message().await.unwrap() {
+            assert_eq!(response.ttl, TTL);
+            latencies.push(began.elapsed().as_secs_f64());
             if stop.load(Ordering::Relaxed) {
                 break;
             }
             began = Instant::now();
             requests.send(LeaseKeepAliveRequest { id }).await.unwrap();
         }
-        taken
+        latencies
     }
 }
 
 /// Reads the range of a workload.
-pub async fn outline(channel: Channel, work: Work, key: u64) -> Result<Outline, Status> {
-    let mut client = Grpc::new(channel).max_decoding_message_size(MAX_ANSWER);
+pub async fn read_range(
+    channel: Channel,
+    workload: Workload,
+    key: u64,
+) -> Result<RangeSummary, Status> {
+    let mut client = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     client.ready().await.unwrap();
-    let request = tonic::Request::new(range(work, key));
+    let request = tonic::Request::new(range(workload, key));
     let path = PathAndQuery::from_static("/etcdserverpb.KV/Range");
-    let answer = client.unary(request, path, Outlines::default()).await;
-    Ok(answer?.into_inner())
+    let response = client
+        .unary(request, path, RangeSummaryCodec::default())
+        .await;
+    Ok(response?.into_inner())
 }
 
-pub fn range(work: Work, key: u64) -> RangeRequest {
-    let all = |prefix: &str, limit, count_only| RangeRequest {
+pub fn range(workload: Workload, key: u64) -> RangeRequest {
+    let list = |prefix: &str, limit, count_only| RangeRequest {
         key: format!("{prefix}/").into(),
         range_end: format!("{prefix}0").into(),
         limit,
         count_only,
         ..RangeRequest::default()
     };
-    match work {
-        Work::ListAll => all("page", 0, false),
-        Work::ListSome => all("many", PAGE as i64, false),
-        Work::Count => all("many", 0, true),
+    match workload {
+        Workload::ListAll => list("page", 0, false),
+        Workload::ListPage => list("many", PAGE_KEYS as i64, false),
+        Workload::Count => list("many", 0, true),
         _ => RangeRequest {
             // Every stage has at least this many keys.
-            key: format!("many/{:08}", key % crate::MANY).into(),
+            key: format!("many/{:08}", key % crate::MANY_KEYS).into(),
             ..RangeRequest::default()
         },
     }
@@ -307,39 +331,42 @@ pub fn range(work: Work, key: u64) -> RangeRequest {
 /// The part of a RangeResponse that the client decodes. Decoding KeyValues would cost the same for either server, and
 /// would hide their difference when the client shares the machine.
 #[derive(Debug, Default)]
-pub struct Outline {
+pub struct RangeSummary {
     /// The number of KeyValues.
     kvs: u64,
     /// The response's field `count`.
     count: u64,
 }
 
-impl Outline {
+impl RangeSummary {
+    const KVS_FIELD: u32 = 2;
+    const COUNT_FIELD: u32 = 4;
+
     fn read(mut bytes: impl Buf) -> Result<Self, DecodeError> {
-        let mut outline = Self::default();
+        let mut summary = Self::default();
         while bytes.has_remaining() {
             let (field, wire_type) = encoding::decode_key(&mut bytes)?;
             match field {
-                4 => outline.count = encoding::decode_varint(&mut bytes)?,
+                Self::COUNT_FIELD => summary.count = encoding::decode_varint(&mut bytes)?,
                 _ => {
-                    outline.kvs += u64::from(field == 2);
+                    summary.kvs += u64::from(field == Self::KVS_FIELD);
                     encoding::skip_field(wire_type, field, &mut bytes, DecodeContext::default())?;
                 }
             }
         }
-        Ok(outline)
+        Ok(summary)
     }
 }
 
-/// Sends RangeRequests and reads [`Outline`]s.
+/// Sends RangeRequests and reads [`RangeSummary`]s.
 #[derive(Debug, Default)]
-struct Outlines {
+struct RangeSummaryCodec {
     requests: ProstCodec<RangeRequest, ()>,
 }
 
-impl Codec for Outlines {
+impl Codec for RangeSummaryCodec {
     type Encode = RangeRequest;
-    type Decode = Outline;
+    type Decode = RangeSummary;
     type Encoder = <ProstCodec<RangeRequest, ()> as Codec>::Encoder;
     type Decoder = Self;
 
@@ -352,20 +379,20 @@ impl Codec for Outlines {
     }
 }
 
-impl Decoder for Outlines {
-    type Item = Outline;
+impl Decoder for RangeSummaryCodec {
+    type Item = RangeSummary;
     type Error = Status;
 
-    fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<Outline>, Status> {
-        let outline = Outline::read(bytes);
-        outline
+    fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<RangeSummary>, Status> {
+        let summary = RangeSummary::read(bytes);
+        summary
             .map(Some)
             .map_err(|error| Status::internal(error.to_string()))
     }
 }
 
 /// Open watchers, and the number of events that they have received.
-pub struct Watched {
+pub struct Watchers {
     watchers: u64,
     events: Arc<AtomicU64>,
     arrived: Arc<Notify>,
@@ -374,26 +401,29 @@ pub struct Watched {
     _requests: Vec<mpsc::Sender<WatchRequest>>,
 }
 
-impl Watched {
+impl Watchers {
     /// Creates watchers of one prefix, `per_stream` on each stream.
-    pub async fn open(side: &Side, watchers: usize, per_stream: usize) -> Self {
+    pub async fn open(cluster: &Cluster, watchers: usize, per_stream: usize) -> Self {
         let events = Arc::new(AtomicU64::new(0));
         let arrived = Arc::new(Notify::new());
-        let (mut streams, mut requests) = (JoinSet::new(), Vec::new());
+        let mut streams = JoinSet::new();
+        let mut requests = Vec::new();
         for first in (0..watchers).step_by(per_stream) {
             let count = per_stream.min(watchers - first);
-            let (sender, mut answers) = watch(side.channel(first / per_stream), count).await;
+            let (sender, mut responses) = watch(cluster.channel(first / per_stream), count).await;
             requests.push(sender);
-            let (events, arrived) = (Arc::clone(&events), Arc::clone(&arrived));
+            let events = Arc::clone(&events);
+            let arrived = Arc::clone(&arrived);
             streams.spawn(async move {
-                while let Ok(Some(answer)) = answers.message().await {
-                    assert!(!answer.canceled, "{}", answer.cancel_reason);
-                    let found = answer.events.count() as u64;
+                while let Ok(Some(response)) = responses.message().await {
+                    assert!(!response.canceled, "{}", response.cancel_reason);
+                    let found = response.events.count() as u64;
                     events.fetch_add(found, Ordering::Release);
                     arrived.notify_one();
                 }
             });
         }
+
         Self {
             watchers: watchers as u64,
             events,
@@ -404,32 +434,36 @@ impl Watched {
     }
 
     /// Measures the events of puts for `time`.
-    pub async fn turn(&self, side: &Side, time: Duration) -> Turn {
-        measure(side, self.rounds(side, time)).await
+    pub async fn turn(&self, cluster: &Cluster, time: Duration) -> Turn {
+        measure(cluster, self.rounds(cluster, time)).await
     }
 
     /// Runs rounds of puts. A round ends when every watcher has all its events, so that neither server can run ahead of
     /// its watchers.
-    async fn rounds(&self, side: &Side, time: Duration) -> Done {
+    async fn rounds(&self, cluster: &Cluster, time: Duration) -> Samples {
         let began = Instant::now();
-        let mut taken = Vec::new();
+        let mut latencies = Vec::new();
         while began.elapsed() < time {
             let round = Instant::now();
-            let wanted = self.events.load(Ordering::Acquire) + self.watchers * WATCHED_PUTS;
+            let expected = self.events.load(Ordering::Acquire) + self.watchers * WATCHED_PUTS;
+
             let mut puts = JoinSet::new();
             for key in 0..WATCHED_PUTS {
-                let (mut kv, put) = (side.kv(key as usize), side.put("watched/", key));
+                let mut kv = cluster.kv(key as usize);
+                let put = cluster.put("watched/", key);
                 puts.spawn(async move { drop(kv.put(put).await.unwrap()) });
             }
             puts.join_all().await;
-            while self.events.load(Ordering::Acquire) < wanted {
+
+            while self.events.load(Ordering::Acquire) < expected {
                 self.arrived.notified().await;
             }
-            assert_eq!(self.events.load(Ordering::Acquire), wanted);
-            taken.push(round.elapsed().as_secs_f64());
+            assert_eq!(self.events.load(Ordering::Acquire), expected);
+            latencies.push(round.elapsed().as_secs_f64());
         }
-        let units = taken.len() as f64 * (self.watchers * WATCHED_PUTS) as f64;
-        Done { taken, units }
+
+        let units = latencies.len() as f64 * (self.watchers * WATCHED_PUTS) as f64;
+        Samples { latencies, units }
     }
 }
 
@@ -438,7 +472,7 @@ async fn watch(
     channel: Channel,
     watchers: usize,
 ) -> (mpsc::Sender<WatchRequest>, Streaming<framed::WatchResponse>) {
-    let mut client = Grpc::new(channel).max_decoding_message_size(MAX_ANSWER);
+    let mut client = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     client.ready().await.unwrap();
     let (requests, outbound) = mpsc::channel(watchers);
     for _ in 0..watchers {
@@ -452,16 +486,21 @@ async fn watch(
         };
         requests.send(request).await.unwrap();
     }
+
     let stream = tonic::Request::new(ReceiverStream::new(outbound));
     let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
     let codec: ProstCodec<WatchRequest, framed::WatchResponse> = ProstCodec::default();
-    let answers = client.streaming(stream, path, codec).await.unwrap();
-    let mut answers = answers.into_inner();
+    let mut responses = client
+        .streaming(stream, path, codec)
+        .await
+        .unwrap()
+        .into_inner();
+
     for _ in 0..watchers {
-        let answer = answers.message().await.unwrap().unwrap();
-        assert!(answer.created && !answer.canceled);
+        let response = responses.message().await.unwrap().unwrap();
+        assert!(response.created && !response.canceled);
     }
-    (requests, answers)
+    (requests, responses)
 }
 
 #[cfg(test)]
@@ -472,8 +511,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outline_counts_what_the_answer_holds() {
-        let answer = RangeResponse {
+    fn summary_counts_key_values() {
+        let response = RangeResponse {
             header: Some(Default::default()),
             kvs: vec![
                 KeyValue {
@@ -485,9 +524,9 @@ mod tests {
             more: true,
             count: 300,
         };
-        let bytes = answer.encode_to_vec();
-        let outline = Outline::read(&bytes[..]).unwrap();
-        assert_eq!((outline.kvs, outline.count), (3, 300));
-        assert!(Outline::read(&bytes[..bytes.len() - 1]).is_err());
+        let bytes = response.encode_to_vec();
+        let summary = RangeSummary::read(&bytes[..]).unwrap();
+        assert_eq!((summary.kvs, summary.count), (3, 300));
+        assert!(RangeSummary::read(&bytes[..bytes.len() - 1]).is_err());
     }
 }

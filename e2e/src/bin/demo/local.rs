@@ -5,7 +5,7 @@ use std::{fs, io};
 use anyhow::{Result, ensure};
 use e2e::{Etcdctl, Kind, Member, Server, target_folder, tool};
 
-use crate::{THREE, show::Step};
+use crate::{CLUSTER_SIZE, show::Step};
 
 /// Starts them. They run until the result is dropped.
 pub fn start_members() -> Result<Vec<Server>> {
@@ -16,18 +16,22 @@ pub fn start_members() -> Result<Vec<Server>> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
         _ => fs::create_dir(&folder)?,
     }
-    let members: Vec<Member> = (0..THREE)
+
+    let members: Vec<Member> = (0..CLUSTER_SIZE)
         .map(|number| Member::new(Kind::Cairn, &format!("local-{number}")))
         .collect();
     let servers = Server::found(&folder, &members);
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
-    let (program, endpoints) = (tool("etcdctl"), urls.join(","));
+
+    let program = tool("etcdctl");
+    let endpoints = urls.join(",");
     let etcdctl = Etcdctl::new(&program, &endpoints);
     for arguments in [&["put", "greeting", "hello"][..], &["get", "greeting"]] {
         let outcome = etcdctl.run(arguments);
         ensure!(outcome.code == 0, "etcdctl failed: {}", outcome.errors);
         step.show_command(&format!("etcdctl {}", arguments.join(" ")), &outcome.output);
     }
+
     step.report("they run until the demo ends. Try them in another terminal:");
     step.quote(&format!(
         "export ETCDCTL_ENDPOINTS={endpoints}\n{} endpoint status -w table",

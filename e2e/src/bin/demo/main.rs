@@ -26,7 +26,7 @@ use sha2::{Digest, Sha256};
 use crate::{show::Step, writer::Writes};
 
 /// Nodes of the Kubernetes, and members of the cluster.
-const THREE: usize = 3;
+const CLUSTER_SIZE: usize = 3;
 /// Where the cluster lives. Each run recreates it.
 const NAMESPACE: &str = "demo";
 /// The cluster.
@@ -39,16 +39,16 @@ const RELEASE: &str = "cairn-operator";
 const REGISTRY: &str = "cairn.test";
 
 /// How long all nodes may take to be ready in a Kubernetes that runs already.
-const NODES_READY: Duration = Duration::from_secs(60);
+const NODES_READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long three members may take, or one to come back.
-const CLUSTER_READY: Duration = Duration::from_secs(300);
+const CLUSTER_READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a pod of ours may take.
-const POD_READY: Duration = Duration::from_secs(120);
+const POD_READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long members may take to have the same data.
-const EQUAL: Duration = Duration::from_secs(60);
+const EQUAL_HASHES_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause between two reads of the status.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Writes that are acknowledged before the leader's pod goes, and again after it is back.
+/// Writes that are acknowledged before the leader's pod is deleted, and again after it is back.
 const WRITES: usize = 100;
 
 fn main() -> ExitCode {
@@ -71,20 +71,20 @@ fn run() -> Result<String> {
     let began = Instant::now();
     let _members = local::start_members()?;
     let demo = Demo {
-        kubernetes: kubernetes()?,
+        kubernetes: attach_or_start_kubernetes()?,
     };
-    demo.images()?;
-    demo.operator()?;
-    demo.cluster()?;
+    demo.load_images()?;
+    demo.install_operator()?;
+    demo.create_cluster()?;
     demo.put_and_get()?;
-    let survived = demo.lose_the_leader()?;
-    demo.what_next();
+    let summary = demo.delete_leader_under_writes()?;
+    demo.print_next_steps();
     let seconds = began.elapsed().as_secs();
-    Ok(format!("{survived}; {seconds} s in all"))
+    Ok(format!("{summary}; {seconds} s in all"))
 }
 
 /// The Kubernetes that runs already, or a new one.
-fn kubernetes() -> Result<Kubernetes> {
+fn attach_or_start_kubernetes() -> Result<Kubernetes> {
     let step = Step::begin(
         "Kubernetes: three nodes, with a Cairn server as their store",
         10,
@@ -92,36 +92,40 @@ fn kubernetes() -> Result<Kubernetes> {
     if let Ok(running) = Kubernetes::attach() {
         let nodes = running.nodes()?;
         ensure!(
-            nodes == THREE,
-            "a Kubernetes with {nodes} node(s) is running, the demo wants {THREE}: \
+            nodes == CLUSTER_SIZE,
+            "a Kubernetes with {nodes} node(s) is running, the demo wants {CLUSTER_SIZE}: \
              `make k8s-down` ends it"
         );
+
         let all_ready = || {
-            let ready = (1..=nodes).map(|number| running.node_ready(number));
-            let ready = ready.collect::<Result<Vec<bool>>>()?;
+            let ready = (1..=nodes)
+                .map(|number| running.node_ready(number))
+                .collect::<Result<Vec<bool>>>()?;
             Ok(ready.iter().all(|&ready| ready).then_some(()))
         };
-        let waited = running.wait_for("all nodes to be ready", NODES_READY, all_ready);
+        let waited = running.wait_for("all nodes to be ready", NODES_READY_TIMEOUT, all_ready);
         waited
             .context("the Kubernetes that runs already is not healthy: `make k8s-down` ends it")?;
         step.end("it runs already");
         return Ok(running);
     }
-    let mut child = Command::new(sibling("k8s")?)
-        .args(["up", "--nodes", &THREE.to_string()])
+
+    let mut child = Command::new(sibling_program("k8s")?)
+        .args(["up", "--nodes", &CLUSTER_SIZE.to_string()])
         .stdout(Stdio::piped())
         .spawn()
         .context("could not run k8s, which `make build` makes")?;
     let output = child.stdout.take().context("k8s has an output")?;
-    let mut hints = false;
+    let mut is_hint = false;
     for line in BufReader::new(output).lines() {
         let line = line?;
         // The remaining lines are hints for `make k8s-up`.
-        hints = hints || line.starts_with("Kubernetes is up");
-        if !hints {
+        is_hint = is_hint || line.starts_with("Kubernetes is up");
+        if !is_hint {
             step.report(&line);
         }
     }
+
     ensure!(child.wait()?.success(), "Kubernetes did not start");
     let started = Kubernetes::attach()?;
     step.end("ready");
@@ -129,7 +133,7 @@ fn kubernetes() -> Result<Kubernetes> {
 }
 
 /// A program that lies beside this one.
-fn sibling(name: &str) -> Result<PathBuf> {
+fn sibling_program(name: &str) -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name(name))
 }
 
@@ -147,14 +151,14 @@ struct Demo {
 }
 
 impl Demo {
-    fn images(&self) -> Result<()> {
+    fn load_images(&self) -> Result<()> {
         let step = Step::begin(
             "Images: cairn, cairn-operator and etcdctl, in every node",
             1,
         );
         let images: [Image; 3] = [
-            k8s::cairn(&sibling("cairn")?)?,
-            k8s::operator(&sibling("cairn-operator")?)?,
+            k8s::cairn(&sibling_program("cairn")?)?,
+            k8s::operator(&sibling_program("cairn-operator")?)?,
             k8s::tools(&e2e::tool("etcdctl"))?,
         ];
         for image in images {
@@ -164,20 +168,22 @@ impl Demo {
         Ok(())
     }
 
-    fn operator(&self) -> Result<()> {
+    fn install_operator(&self) -> Result<()> {
         let step = Step::begin("Operator: helm install", 2);
         self.remove_half_installed()?;
+
         let chart = e2e::root().join("charts/cairn-operator");
         let chart = chart
             .to_str()
             .context("the path of the charts is not UTF-8")?;
         // A rebuilt image has the same tag, so an annotation restarts the pod.
-        let image = digest(&sibling("cairn-operator")?)?;
+        let image_digest = digest(&sibling_program("cairn-operator")?)?;
         let settings = format!(
             "image.registry={REGISTRY},serverImage.registry={REGISTRY},\
-             podAnnotations.demo/binary=sha256-{image}"
+             podAnnotations.demo/binary=sha256-{image_digest}"
         );
-        let words = [
+
+        let arguments = [
             "upgrade",
             RELEASE,
             chart,
@@ -191,7 +197,7 @@ impl Demo {
             "--timeout",
             "3m",
         ];
-        let installed = self.kubernetes.helm(&words);
+        let installed = self.kubernetes.helm(&arguments);
         installed.with_context(|| {
             self.diagnose(
                 "the operator's log",
@@ -204,6 +210,7 @@ impl Demo {
                 ],
             )
         })?;
+
         step.end("it runs, its CRD is served");
         Ok(())
     }
@@ -211,37 +218,41 @@ impl Demo {
     /// A run that was interrupted while helm worked leaves a release that helm does not touch.
     fn remove_half_installed(&self) -> Result<()> {
         let namespaced = ["--namespace", OPERATOR_NAMESPACE];
-        let asked = [&["status", RELEASE, "--output=json"], &namespaced[..]].concat();
-        let Ok(status) = self.kubernetes.helm(&asked) else {
+        let arguments = [&["status", RELEASE, "--output=json"], &namespaced[..]].concat();
+        let Ok(status) = self.kubernetes.helm(&arguments) else {
             return Ok(());
         };
         let status: Value = serde_json::from_str(&status)?;
         if status["info"]["status"] != "deployed" {
-            let words = [&["uninstall", RELEASE, "--wait"], &namespaced[..]].concat();
-            self.kubernetes.helm(&words)?;
+            let arguments = [&["uninstall", RELEASE, "--wait"], &namespaced[..]].concat();
+            self.kubernetes.helm(&arguments)?;
         }
         Ok(())
     }
 
-    fn cluster(&self) -> Result<()> {
+    fn create_cluster(&self) -> Result<()> {
         let step = Step::begin("Cluster: kubectl apply, three members", 1);
-        let words = [
+        let arguments = [
             "delete",
             "namespace",
             NAMESPACE,
             "--ignore-not-found",
             "--timeout=180s",
         ];
-        let removed = self.kubernetes.must(&words)?;
+        let removed = self.kubernetes.kubectl_ok(&arguments)?;
         if !removed.is_empty() {
             step.report("deleted the cluster of an earlier run");
         }
+
         step.quote(MANIFEST.trim_start());
         self.kubernetes.apply(MANIFEST)?;
         self.wait_ready(&step)?;
+
         step.show_command(
             "kubectl -n demo get etcd",
-            &self.kubernetes.must(&["get", "etcd", "-n", NAMESPACE])?,
+            &self
+                .kubernetes
+                .kubectl_ok(&["get", "etcd", "-n", NAMESPACE])?,
         );
         self.show_plugin(&step)?;
         step.end("Ready");
@@ -254,11 +265,13 @@ impl Demo {
     }
 
     fn show_plugin(&self, step: &Step) -> Result<()> {
-        let words = ["cairn", "status", CLUSTER, "-n", NAMESPACE];
+        let arguments = ["cairn", "status", CLUSTER, "-n", NAMESPACE];
         let kubectl = self.wrappers().join("kubectl");
-        let output = Command::new(kubectl).args(words).output();
-        let output = output.context("could not run the demo's kubectl")?;
-        let typed = format!("kubectl {}", words.join(" "));
+        let output = Command::new(kubectl)
+            .args(arguments)
+            .output()
+            .context("could not run the demo's kubectl")?;
+        let typed = format!("kubectl {}", arguments.join(" "));
         let errors = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "{typed}: {errors}");
         step.show_command(&typed, &String::from_utf8_lossy(&output.stdout));
@@ -278,10 +291,14 @@ impl Demo {
             if state.ready {
                 return Ok(());
             }
-            let failed = match state.stalled {
+
+            let failure = match state.stalled {
                 Some(reason) => reason,
-                None if began.elapsed() > CLUSTER_READY => {
-                    format!("not Ready after {} s: {shown}", CLUSTER_READY.as_secs())
+                None if began.elapsed() > CLUSTER_READY_TIMEOUT => {
+                    format!(
+                        "not Ready after {} s: {shown}",
+                        CLUSTER_READY_TIMEOUT.as_secs()
+                    )
                 }
                 None => {
                     std::thread::sleep(POLL_INTERVAL);
@@ -293,27 +310,33 @@ impl Demo {
                 &["describe", "etcd", "-n", NAMESPACE, CLUSTER],
             );
             let pods = self.diagnose("its pods", &["get", "pods", "-n", NAMESPACE, "-o", "wide"]);
-            bail!("{failed}\n{described}\n{pods}");
+            bail!("{failure}\n{described}\n{pods}");
         }
     }
 
     fn read_state(&self) -> Result<ClusterState> {
         let object = self.kubernetes.get(&["etcd", CLUSTER, "-n", NAMESPACE])?;
         let status = &object["status"];
+
         let text = |value: &Value| value.as_str().map(str::to_owned);
-        let members = status["members"].as_array().into_iter().flatten();
-        let members = members.map(|member| {
-            let name = member["name"].as_str().unwrap_or_default();
-            let (role, phase) = (&member["role"], &member["phase"]);
-            let shown = if phase == "Ready" { role } else { phase };
-            format!("{name} {}", shown.as_str().unwrap_or_default())
-        });
-        let members: Vec<String> = members.collect();
-        let current = status["observedGeneration"] == object["metadata"]["generation"];
+        let members: Vec<String> = status["members"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|member| {
+                let name = member["name"].as_str().unwrap_or_default();
+                let role = &member["role"];
+                let phase = &member["phase"];
+                let shown = if phase == "Ready" { role } else { phase };
+                format!("{name} {}", shown.as_str().unwrap_or_default())
+            })
+            .collect();
+
+        let is_current = status["observedGeneration"] == object["metadata"]["generation"];
         let stalled =
             condition(status, "Stalled").filter(|condition| condition["status"] == "True");
         Ok(ClusterState {
-            ready: current
+            ready: is_current
                 && condition(status, "Ready").is_some_and(|ready| ready["status"] == "True"),
             leader: text(&status["leader"]),
             line: format!(
@@ -328,37 +351,39 @@ impl Demo {
     }
 
     /// Runs a command in the pod that stands for a user of the cluster.
-    fn client(&self, words: &[&str]) -> Result<String> {
+    fn exec_in_client(&self, arguments: &[&str]) -> Result<String> {
         let pod = ["exec", "-n", NAMESPACE, "client", "--"];
-        self.kubernetes.must(&[&pod[..], words].concat())
+        self.kubernetes.kubectl_ok(&[&pod[..], arguments].concat())
     }
 
     fn put_and_get(&self) -> Result<()> {
         let step = Step::begin("etcdctl, in a pod, through the Service my-etcd-client", 1);
         let client = writer::pod("client", "while [ ! -e /tmp/stop ]; do sleep 1; done", None);
         self.kubernetes.apply(&client)?;
-        self.kubernetes.wait_pod(NAMESPACE, "client", POD_READY)?;
-        for (words, expected) in [
+        self.kubernetes
+            .wait_pod(NAMESPACE, "client", POD_READY_TIMEOUT)?;
+
+        for (arguments, expected) in [
             (["etcdctl", "put", "greeting", "hello"].as_slice(), "OK"),
             (&["etcdctl", "get", "greeting"], "greeting\nhello"),
         ] {
-            let output = self.client(words)?;
-            step.show_command(&words.join(" "), &output);
+            let output = self.exec_in_client(arguments)?;
+            step.show_command(&arguments.join(" "), &output);
             ensure!(
                 output.trim() == expected,
-                "{words:?} printed {output:?}, not {expected:?}"
+                "{arguments:?} printed {output:?}, not {expected:?}"
             );
         }
         step.end("written and read");
         Ok(())
     }
 
-    fn lose_the_leader(&self) -> Result<String> {
+    fn delete_leader_under_writes(&self) -> Result<String> {
         let step = Step::begin(
             "Failover: the leader's pod is deleted while a client writes",
             1,
         );
-        let pod = writer::pod("writer", writer::SCRIPT, Some(writer::LIMIT));
+        let pod = writer::pod("writer", writer::SCRIPT, Some(writer::MAX_SECONDS));
         self.kubernetes.apply(&pod)?;
         let before = self.wait_writes(WRITES)?;
         step.report(&format!(
@@ -374,24 +399,27 @@ impl Demo {
         let uid = self
             .pod_uid(&pod)?
             .with_context(|| format!("there is no pod {pod}"))?;
+
         self.kubernetes
-            .must(&["delete", "pod", "-n", NAMESPACE, &pod, "--wait=false"])?;
+            .kubectl_ok(&["delete", "pod", "-n", NAMESPACE, &pod, "--wait=false"])?;
         step.report(&format!("kubectl delete pod {pod}, the leader"));
         let deleted = Instant::now();
         self.kubernetes
-            .wait_for("the deleted pod to be recreated", POD_READY, || {
+            .wait_for("the deleted pod to be recreated", POD_READY_TIMEOUT, || {
                 Ok(self.pod_uid(&pod)?.filter(|new| *new != uid).map(|_| ()))
             })?;
-        self.kubernetes.wait_pod(NAMESPACE, &pod, POD_READY)?;
-        let back = deleted.elapsed().as_secs();
-        step.report(&format!("{pod} is back with its data after {back} s"));
+        self.kubernetes
+            .wait_pod(NAMESPACE, &pod, POD_READY_TIMEOUT)?;
+        let seconds = deleted.elapsed().as_secs();
+        step.report(&format!("{pod} is back with its data after {seconds} s"));
+
         self.wait_ready(&step)?;
         let after = self.writes()?.acknowledged.len();
         self.wait_writes(after + WRITES)?;
 
-        let writes = self.end_writer()?;
+        let writes = self.stop_writer()?;
         step.report(&writes.to_string());
-        let lost = self.lost(&writes.acknowledged)?;
+        let lost = self.find_lost_writes(&writes.acknowledged)?;
         ensure!(
             lost.is_empty(),
             "these acknowledged writes are lost: {lost:?}"
@@ -400,7 +428,8 @@ impl Demo {
         step.report(&format!(
             "all {count} acknowledged writes read back, value by value"
         ));
-        let hash = self.wait_equal()?;
+
+        let hash = self.wait_for_equal_hashes()?;
         step.report(&format!(
             "all three members have the same data: hash {hash}"
         ));
@@ -411,7 +440,7 @@ impl Demo {
     }
 
     fn pod_uid(&self, pod: &str) -> Result<Option<String>> {
-        let words = [
+        let arguments = [
             "get",
             "pod",
             pod,
@@ -422,7 +451,7 @@ impl Demo {
         ];
         let uid = self
             .kubernetes
-            .must(&[&words[..], &["jsonpath={.metadata.uid}"]].concat())?;
+            .kubectl_ok(&[&arguments[..], &["jsonpath={.metadata.uid}"]].concat())?;
         Ok(Some(uid).filter(|uid| !uid.is_empty()))
     }
 
@@ -440,13 +469,13 @@ impl Demo {
 
     fn wait_writes(&self, count: usize) -> Result<Writes> {
         let what = format!("{count} acknowledged writes");
-        self.kubernetes.wait_for(&what, POD_READY, || {
+        self.kubernetes.wait_for(&what, POD_READY_TIMEOUT, || {
             Ok(Some(self.writes()?).filter(|writes| writes.acknowledged.len() >= count))
         })
     }
 
-    fn end_writer(&self) -> Result<Writes> {
-        self.kubernetes.must(&[
+    fn stop_writer(&self) -> Result<Writes> {
+        self.kubernetes.kubectl_ok(&[
             "exec",
             "-n",
             NAMESPACE,
@@ -455,6 +484,7 @@ impl Demo {
             "touch",
             "/tmp/stop",
         ])?;
+
         let phase = [
             "get",
             "pod",
@@ -465,8 +495,8 @@ impl Demo {
             "jsonpath={.status.phase}",
         ];
         self.kubernetes
-            .wait_for("the writer to end", POD_READY, || {
-                let phase = self.kubernetes.must(&phase)?;
+            .wait_for("the writer to end", POD_READY_TIMEOUT, || {
+                let phase = self.kubernetes.kubectl_ok(&phase)?;
                 ensure!(phase != "Failed", "the writer failed");
                 Ok((phase == "Succeeded").then_some(()))
             })?;
@@ -474,8 +504,8 @@ impl Demo {
     }
 
     /// The acknowledged writes that the cluster does not have, or has with another value.
-    fn lost(&self, acknowledged: &BTreeSet<u64>) -> Result<Vec<u64>> {
-        let output = self.client(&["etcdctl", "get", "--prefix", writer::PREFIX])?;
+    fn find_lost_writes(&self, acknowledged: &BTreeSet<u64>) -> Result<Vec<u64>> {
+        let output = self.exec_in_client(&["etcdctl", "get", "--prefix", writer::PREFIX])?;
         let lines: Vec<&str> = output.lines().collect();
         let found: BTreeSet<u64> = lines
             .chunks(2)
@@ -489,39 +519,47 @@ impl Demo {
     }
 
     /// Waits until every member has the same hash of all that it keeps.
-    fn wait_equal(&self) -> Result<u64> {
-        let words = [
+    fn wait_for_equal_hashes(&self) -> Result<u64> {
+        let arguments = [
             "etcdctl",
             "endpoint",
             "hashkv",
             "--cluster",
             "--write-out=json",
         ];
-        self.kubernetes
-            .wait_for("the members' hashes to be equal", EQUAL, || {
-                let answers: Value = serde_json::from_str(&self.client(&words)?)?;
-                let answers = answers.as_array().context("etcdctl gave no list")?.iter();
-                let hashes = answers.map(|answer| answer["HashKV"]["hash"].as_u64());
-                let hashes = hashes
+
+        self.kubernetes.wait_for(
+            "the members' hashes to be equal",
+            EQUAL_HASHES_TIMEOUT,
+            || {
+                let responses: Value = serde_json::from_str(&self.exec_in_client(&arguments)?)?;
+                let responses = responses.as_array().context("etcdctl gave no list")?.iter();
+                let hashes = responses
+                    .map(|response| response["HashKV"]["hash"].as_u64())
                     .collect::<Option<Vec<u64>>>()
                     .context("an answer has no hash")?;
-                ensure!(hashes.len() == THREE, "{} members answer", hashes.len());
+                ensure!(
+                    hashes.len() == CLUSTER_SIZE,
+                    "{} members answer",
+                    hashes.len()
+                );
                 Ok(hashes
                     .iter()
                     .all(|hash| *hash == hashes[0])
                     .then_some(hashes[0]))
-            })
+            },
+        )
     }
 
     /// kubectl's output, as context for an error.
-    fn diagnose(&self, what: &str, words: &[&str]) -> String {
-        match self.kubernetes.kubectl(words) {
+    fn diagnose(&self, what: &str, arguments: &[&str]) -> String {
+        match self.kubernetes.kubectl(arguments) {
             Ok(output) => format!("{what}:\n{}{}", output.stdout, output.stderr),
             Err(error) => format!("{what}: {error:#}"),
         }
     }
 
-    fn what_next(&self) {
+    fn print_next_steps(&self) {
         println!(
             "What to try next
   export PATH={}:$PATH

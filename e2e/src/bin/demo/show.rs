@@ -19,10 +19,10 @@ impl Step {
     pub fn begin(title: &str, minutes: u32) -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(1);
         static MINUTES_DONE: AtomicU32 = AtomicU32::new(0);
-        let left =
+        let remaining =
             FIRST_RUN_MINUTES.saturating_sub(MINUTES_DONE.fetch_add(minutes, Ordering::Relaxed));
         println!(
-            "{}. {title} (in a first run: about {minutes} of the remaining {left} min)",
+            "{}. {title} (in a first run: about {minutes} of the remaining {remaining} min)",
             NUMBER.fetch_add(1, Ordering::Relaxed)
         );
         Self {
@@ -53,8 +53,8 @@ impl Step {
     }
 
     /// Prints the result.
-    pub fn end(self, how: &str) {
-        self.report(how);
+    pub fn end(self, result: &str) {
+        self.report(result);
         println!();
     }
 }

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 /// What the keys of the writer begin with.
 pub const PREFIX: &str = "writes/";
 /// How long the writer may run, in seconds: also when the demo does not stop it.
-pub const LIMIT: u32 = 900;
+pub const MAX_SECONDS: u32 = 900;
 
 /// Writes one key after the other, each by a program of its own, and prints for each what became
 /// of it and when, in seconds of the machine's uptime.
@@ -29,21 +29,21 @@ pub struct Writes {
     /// How many it did not.
     pub refused: usize,
     /// The longest time between two acknowledged ones, in seconds.
-    pub pause: f64,
+    pub longest_pause: f64,
 }
 
 impl Writes {
-    /// Reads what the writer printed. Its last line may be half.
+    /// Reads what the writer printed. Its last line may be incomplete.
     pub fn read(log: &str) -> Result<Self> {
         let mut writes = Self::default();
         let mut last: Option<f64> = None;
-        let whole = log.rfind('\n').map_or("", |end| &log[..end]);
-        for line in whole.lines() {
+        let complete_lines = log.rfind('\n').map_or("", |end| &log[..end]);
+        for line in complete_lines.lines() {
             let words: Vec<&str> = line.split(' ').collect();
-            let [word, number, now] = words[..] else {
+            let [outcome, number, now] = words[..] else {
                 anyhow::bail!("the writer printed {line:?}");
             };
-            if word != "acknowledged" {
+            if outcome != "acknowledged" {
                 writes.refused += 1;
                 continue;
             }
@@ -52,7 +52,7 @@ impl Writes {
                 .insert(number.parse().context("a write has no number")?);
             let now: f64 = now.parse().context("a write has no time")?;
             let pause = last.map_or(0.0, |last| now - last);
-            writes.pause = writes.pause.max(pause);
+            writes.longest_pause = writes.longest_pause.max(pause);
             last = Some(now);
         }
         Ok(writes)
@@ -66,7 +66,7 @@ impl fmt::Display for Writes {
             "{} writes acknowledged, {} refused, the longest pause between two {:.1} s",
             self.acknowledged.len(),
             self.refused,
-            self.pause
+            self.longest_pause
         )
     }
 }
@@ -137,13 +137,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_are_counted_and_the_longest_pause_is_found() {
+    fn log_gives_counts_and_longest_pause() {
         let log = "acknowledged 1 10.00\nacknowledged 2 10.05\nrefused 3 12.00\n\
                    acknowledged 4 13.05\nacknowl";
         let writes = Writes::read(log).unwrap();
         assert_eq!(writes.acknowledged, BTreeSet::from([1, 2, 4]));
         assert_eq!(writes.refused, 1);
-        assert!((writes.pause - 3.0).abs() < 1e-9, "{}", writes.pause);
+        assert!(
+            (writes.longest_pause - 3.0).abs() < 1e-9,
+            "{}",
+            writes.longest_pause
+        );
         assert!(Writes::read("").unwrap().acknowledged.is_empty());
         assert!(Writes::read("what is this\nthing\n").is_err());
     }

@@ -9,6 +9,8 @@ use e2e::{Etcdctl, Kind, Member, Server, etcdctl::Outcome, etcdctl::ok, tool};
 
 /// How long anything may take on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
+/// The column of `endpoint status` that says whether a member is the leader.
+const IS_LEADER_COLUMN: usize = 8;
 
 /// Three members, in the order of their IDs.
 struct Cluster {
@@ -28,6 +30,7 @@ impl Cluster {
         let urls: Vec<&str> = servers.iter().map(Server::url).collect();
         let binary = tool("etcdctl");
         let etcdctl = Etcdctl::new(&binary, &urls.join(","));
+
         // Wait until all members have published their client URLs.
         let began = Instant::now();
         let members = loop {
@@ -45,6 +48,7 @@ impl Cluster {
             }
             assert!(began.elapsed() < LIMIT, "{list}");
         };
+
         Self {
             _folder: folder,
             _servers: servers,
@@ -70,12 +74,14 @@ impl Cluster {
             }
             text
         };
+
         let masked = Outcome {
             code: outcome.code,
             output: mask(&outcome.output),
             errors: mask(&outcome.errors),
         };
         let masked = self.etcdctl.masked(&masked);
+
         let sorted = |text: &str| {
             let mut lines: Vec<&str> = text.lines().collect();
             lines.sort_unstable();
@@ -93,15 +99,15 @@ impl Cluster {
         let began = Instant::now();
         loop {
             let status = ok(self.etcdctl.run(&["endpoint", "status"]));
-            let (leads, follows): (Vec<&str>, Vec<&str>) = status
+            let (leaders, followers): (Vec<&str>, Vec<&str>) = status
                 .lines()
-                .partition(|line| line.split(", ").nth(8) == Some("true"));
-            let words = |line: &str| {
+                .partition(|line| line.split(", ").nth(IS_LEADER_COLUMN) == Some("true"));
+            let id_and_url = |line: &str| {
                 let words: Vec<&str> = line.split(", ").collect();
                 [words[1].to_owned(), words[0].to_owned()]
             };
-            if let ([leader], [other, _]) = (&leads[..], &follows[..]) {
-                return (words(leader), words(other));
+            if let ([leader], [other, _]) = (&leaders[..], &followers[..]) {
+                return (id_and_url(leader), id_and_url(other));
             }
             assert!(began.elapsed() < LIMIT, "{status}");
             std::thread::sleep(Duration::from_millis(100));
@@ -115,13 +121,14 @@ impl Cluster {
 }
 
 #[test]
-fn three_members_are_reported_alike() {
+fn three_member_output_matches_etcd() {
     let clusters = [Kind::Cairn, Kind::Etcd].map(Cluster::start);
-    let same = |what: &str, run_masked: &dyn Fn(&Cluster) -> Outcome| {
+    let compare = |what: &str, run_masked: &dyn Fn(&Cluster) -> Outcome| {
         let [cairn, etcd] = clusters.each_ref().map(run_masked);
         assert_eq!(cairn, etcd, "{what}: cairn left, etcd right");
         cairn
     };
+
     // In this format each line describes one member. Other formats depend on the order of the IDs.
     for arguments in [
         &["put", "k", "v"][..],
@@ -133,34 +140,43 @@ fn three_members_are_reported_alike() {
         &["defrag", "--cluster"],
         &["defrag"],
     ] {
-        same(&format!("{arguments:?}"), &|of| of.run_masked(arguments));
+        compare(&format!("{arguments:?}"), &|cluster| {
+            cluster.run_masked(arguments)
+        });
     }
-    let health = same("health of all", &|of| {
-        of.run_masked(&["endpoint", "health", "--cluster"])
+
+    let health = compare("health of all", &|cluster| {
+        cluster.run_masked(&["endpoint", "health", "--cluster"])
     });
     assert_eq!(health.output.lines().count(), 3, "{health:?}");
 
     let leaders = clusters.each_ref().map(Cluster::leader);
-    let of = |cluster: &Cluster| {
-        let first = std::ptr::eq(cluster, &clusters[0]);
-        leaders[usize::from(!first)].clone()
+    let leader_and_follower = |cluster: &Cluster| {
+        let is_first = std::ptr::eq(cluster, &clusters[0]);
+        leaders[usize::from(!is_first)].clone()
     };
-    let asked = same("asked of a follower", &|cluster| {
-        let (_, [id, url]) = of(cluster);
+
+    let at_follower = compare("asked of a follower", &|cluster| {
+        let (_, [id, url]) = leader_and_follower(cluster);
         cluster.run_masked_at(&url, &["move-leader", &id])
     });
-    assert!(asked.errors.contains("no leader endpoint"), "{asked:?}");
-    same("to itself", &|cluster| {
-        let ([id, url], _) = of(cluster);
+    assert!(
+        at_follower.errors.contains("no leader endpoint"),
+        "{at_follower:?}"
+    );
+
+    compare("to itself", &|cluster| {
+        let ([id, url], _) = leader_and_follower(cluster);
         cluster.run_masked_at(&url, &["move-leader", &id])
     });
-    let moved = same("to another", &|cluster| {
-        let ([_, url], [id, _]) = of(cluster);
+
+    let moved = compare("to another", &|cluster| {
+        let ([_, url], [id, _]) = leader_and_follower(cluster);
         cluster.run_masked_at(&url, &["move-leader", &id])
     });
     assert_eq!(moved.code, 0, "{moved:?}");
     for cluster in &clusters {
-        let (_, [id, _]) = of(cluster);
+        let (_, [id, _]) = leader_and_follower(cluster);
         assert_eq!(cluster.leader().0[0], id);
     }
 }

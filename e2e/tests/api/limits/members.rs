@@ -12,14 +12,18 @@ use proto::etcdserverpb::{
 };
 use tonic::{Status, transport::Channel};
 
-use crate::api::limits::{Watch, both, summarize, with};
+use crate::api::limits::{Watch, compare_servers, summarize, with_header};
 
 /// How long members must be connected before one may be removed, plus a second.
-const SETTLED: Duration = Duration::from_secs(6);
+const MIN_CONNECTED_TIME: Duration = Duration::from_secs(6);
 /// The header with the client's API version.
 const API_VERSION: &str = "client-api-version";
 
-async fn add(client: &mut ClusterClient<Channel>, url: &str, is_learner: bool) -> (u64, String) {
+async fn add_member(
+    client: &mut ClusterClient<Channel>,
+    url: &str,
+    is_learner: bool,
+) -> (u64, String) {
     let request = MemberAddRequest {
         peer_ur_ls: vec![url.to_owned()],
         is_learner,
@@ -56,36 +60,56 @@ fn refusal(opened: Result<Watch, Status>) -> String {
 /// A single member gets two peers that never start. The learner therefore cannot be promoted. The voter costs the
 /// quorum, and with it the leader.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_would_cost_the_quorum_is_refused() {
-    let transcript = both(&[], async |server| {
+async fn membership_changes_that_lose_quorum_are_refused() {
+    let transcript = compare_servers(&[], async |server| {
         let mut cluster = ClusterClient::new(channel(server.url()));
         let mut kv = KvClient::new(channel(server.url()));
-        let own = status(server.url()).await.header.unwrap().member_id;
-        let asking = |stream| with(stream, "hasleader", b"true");
-        let mut needy = Watch::open_as(server, watch(), asking).await.unwrap();
-        let mut patient = Watch::open(server, watch()).await;
-        let mut transcript = vec![needy.next_summary().await, patient.next_summary().await];
-        let (learner, added) = add(&mut cluster, "http://127.0.0.1:3", true).await;
+        let own_id = status(server.url()).await.header.unwrap().member_id;
+        let with_metadata = |stream| with_header(stream, "hasleader", b"true");
+        let mut needs_leader = Watch::open_as(server, watch(), with_metadata)
+            .await
+            .unwrap();
+        let mut plain = Watch::open(server, watch()).await;
+        let mut transcript = vec![
+            needs_leader.next_summary().await,
+            plain.next_summary().await,
+        ];
+
+        // The membership changes.
+        let (learner, added) = add_member(&mut cluster, "http://127.0.0.1:3", true).await;
         transcript.push(added);
         let promote = MemberPromoteRequest { id: learner };
         let promoted = cluster.member_promote(promote).await;
         transcript.push(summarize(promoted, |_| "promoted".to_owned()));
-        transcript.push(add(&mut cluster, "http://127.0.0.1:4", false).await.1);
-        transcript.push(add(&mut cluster, "http://127.0.0.1:5", false).await.1);
-        transcript.push(add(&mut cluster, "http://127.0.0.1:6", true).await.1);
-        let remove = MemberRemoveRequest { id: own };
+        transcript.push(
+            add_member(&mut cluster, "http://127.0.0.1:4", false)
+                .await
+                .1,
+        );
+        transcript.push(
+            add_member(&mut cluster, "http://127.0.0.1:5", false)
+                .await
+                .1,
+        );
+        transcript.push(add_member(&mut cluster, "http://127.0.0.1:6", true).await.1);
+        let remove = MemberRemoveRequest { id: own_id };
         let removed = cluster.member_remove(remove).await;
         transcript.push(summarize(removed, |_| "removed".to_owned()));
-        let ended = needy.next().await.unwrap_err();
+
+        // Without a leader, only calls that require one fail.
+        let ended = needs_leader.next().await.unwrap_err();
         transcript.push(format!("{:?}: {}", ended.code(), ended.message()));
-        transcript.push(patient.silence().await);
-        let answer = kv.range(with(range(), "hasleader", b"true")).await;
-        transcript.push(summarize(answer, |_| "read".to_owned()));
-        let answer = kv.range(range()).await;
-        transcript.push(summarize(answer, |_| "read".to_owned()));
-        transcript.push(refusal(Watch::open_as(server, watch(), asking).await));
+        transcript.push(plain.silence().await);
+        let response = kv.range(with_header(range(), "hasleader", b"true")).await;
+        transcript.push(summarize(response, |_| "read".to_owned()));
+        let response = kv.range(range()).await;
+        transcript.push(summarize(response, |_| "read".to_owned()));
+        transcript.push(refusal(
+            Watch::open_as(server, watch(), with_metadata).await,
+        ));
         transcript
     });
+
     let expected = [
         "0@1 created",
         "0@1 created",
@@ -105,16 +129,18 @@ async fn what_would_cost_the_quorum_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_version_of_the_api_that_is_no_text_is_refused() {
-    let transcript = both(&[], async |server| {
+async fn non_text_api_version_is_refused() {
+    let transcript = compare_servers(&[], async |server| {
         let mut kv = KvClient::new(channel(server.url()));
         let mut transcript = Vec::new();
         for version in [&b"3.7"[..], b"3.\xff"] {
-            let answer = kv.range(with(range(), API_VERSION, version)).await;
-            transcript.push(summarize(answer, |_| "read".to_owned()));
+            let response = kv.range(with_header(range(), API_VERSION, version)).await;
+            transcript.push(summarize(response, |_| "read".to_owned()));
         }
-        let asking = |stream| with(stream, API_VERSION, b"\xff");
-        transcript.push(refusal(Watch::open_as(server, watch(), asking).await));
+        let with_metadata = |stream| with_header(stream, API_VERSION, b"\xff");
+        transcript.push(refusal(
+            Watch::open_as(server, watch(), with_metadata).await,
+        ));
         transcript
     });
     let refused = "InvalidArgument: etcdserver: invalid client api version";
@@ -122,7 +148,7 @@ async fn a_version_of_the_api_that_is_no_text_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn peer_urls_are_those_that_etcd_takes() {
+async fn peer_url_validation_matches_etcd() {
     const URLS: [&str; 20] = [
         "http://a:",
         "http://:2380",
@@ -145,11 +171,12 @@ async fn peer_urls_are_those_that_etcd_takes() {
         "http://",
         "http://a:1?b\nc",
     ];
-    let transcript = both(&[], async |server| {
+
+    let transcript = compare_servers(&[], async |server| {
         let mut cluster = ClusterClient::new(channel(server.url()));
         let mut transcript = Vec::new();
         for url in URLS {
-            let (id, added) = add(&mut cluster, url, true).await;
+            let (id, added) = add_member(&mut cluster, url, true).await;
             transcript.push(format!("{url:?}: {added}"));
             if id != 0 {
                 let remove = MemberRemoveRequest { id };
@@ -158,6 +185,7 @@ async fn peer_urls_are_those_that_etcd_takes() {
         }
         transcript
     });
+
     let transcript = transcript.await;
     let refused = transcript
         .iter()
@@ -169,27 +197,29 @@ async fn peer_urls_are_those_that_etcd_takes() {
 /// etcd stores any text as a member's URLs. Its other members then crash when they apply the change, and again at each
 /// start.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_update_that_ends_other_members_of_etcd_is_refused() {
+async fn member_update_with_invalid_url_is_refused() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let members = ["a", "b"].map(|name| Member::new(kind, name));
         let mut servers = Server::found(folder.path(), &members);
+
         let other = status(servers[1].url()).await.header.unwrap().member_id;
         let request = MemberUpdateRequest {
             id: other,
             peer_ur_ls: vec!["b".to_owned()],
         };
         let mut cluster = ClusterClient::new(channel(servers[0].url()));
-        let answer = cluster.member_update(request).await;
+        let response = cluster.member_update(request).await;
         if kind == Kind::Cairn {
-            let summary = summarize(answer, |_| "updated".to_owned());
+            let summary = summarize(response, |_| "updated".to_owned());
             let refused = "InvalidArgument: etcdserver: given member URLs are invalid";
             assert_eq!(summary, refused);
             continue;
         }
+
         let began = Instant::now();
         while servers[0].ended().is_none() {
-            assert!(began.elapsed() < LIMIT, "it lives: {answer:?}");
+            assert!(began.elapsed() < LIMIT, "it lives: {response:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -198,7 +228,7 @@ async fn an_update_that_ends_other_members_of_etcd_is_refused() {
 /// Without its strict check, etcd accepts the removal of the last voter. It crashes when it applies that, and again at
 /// each start.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_voter_stays() {
+async fn removal_of_last_voter_is_refused() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let mut server = Server::start(kind, folder.path(), &["--strict-reconfig-check=false"]);
@@ -213,6 +243,7 @@ async fn the_last_voter_stays() {
             status(server.url()).await;
             continue;
         }
+
         let began = Instant::now();
         while server.ended().is_none() {
             assert!(began.elapsed() < LIMIT, "it lives: {removed:?}");
@@ -224,25 +255,31 @@ async fn the_last_voter_stays() {
 
 /// Each of the two removals is valid as long as the other one is not applied.
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_removals_at_once_only_one_may_pass() {
+async fn only_one_of_two_concurrent_removals_succeeds() {
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b"].map(|name| Member::new(Kind::Cairn, name));
     let servers = Server::found(folder.path(), &members);
     let ids = ids(&servers).await;
-    tokio::time::sleep(SETTLED).await;
+    tokio::time::sleep(MIN_CONNECTED_TIME).await;
+
     let leader = status(servers[0].url()).await.leader;
-    let leading = ids.iter().position(|id| *id == leader).unwrap();
+    let leader_index = ids.iter().position(|id| *id == leader).unwrap();
     let remove = |id| {
-        let mut cluster = ClusterClient::new(channel(servers[leading].url()));
+        let mut cluster = ClusterClient::new(channel(servers[leader_index].url()));
         async move { cluster.member_remove(MemberRemoveRequest { id }).await }
     };
-    let (follower, own) = tokio::join!(remove(ids[1 - leading]), remove(leader));
-    assert!(follower.is_ok() != own.is_ok(), "{follower:?} {own:?}");
-    let stays = match own {
-        Ok(_) => 1 - leading,
-        Err(_) => leading,
+    let (follower_removal, leader_removal) =
+        tokio::join!(remove(ids[1 - leader_index]), remove(leader));
+    assert!(
+        follower_removal.is_ok() != leader_removal.is_ok(),
+        "{follower_removal:?} {leader_removal:?}"
+    );
+
+    let survivor = match leader_removal {
+        Ok(_) => 1 - leader_index,
+        Err(_) => leader_index,
     };
-    let mut kv = KvClient::new(channel(servers[stays].url()));
+    let mut kv = KvClient::new(channel(servers[survivor].url()));
     let linearizable = RangeRequest {
         serializable: false,
         ..range()

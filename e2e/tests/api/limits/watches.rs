@@ -11,7 +11,7 @@ use proto::etcdserverpb::{
     WatchProgressRequest, kv_client::KvClient, watch_request::RequestUnion,
 };
 
-use crate::api::limits::{Watch, both, outline};
+use crate::api::limits::{Watch, compare_servers, describe_response};
 
 const PROGRESS: RequestUnion = RequestUnion::ProgressRequest(WatchProgressRequest {});
 
@@ -26,23 +26,24 @@ fn watch(key: &'static str, start_revision: i64) -> WatchCreateRequest {
 
 /// Kubernetes watches from the revision after the one that it has listed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watcher_of_a_future_revision_gets_no_progress() {
+async fn watcher_of_future_revision_gets_no_progress() {
     let flags = ["--watch-progress-notify-interval=200ms"];
-    let transcript = both(&flags, async |server| {
+    let transcript = compare_servers(&flags, async |server| {
         let mut stream = Watch::open(server, watch("a", 2)).await;
         let mut transcript = vec![stream.next_summary().await];
-        stream.ask(PROGRESS).await;
+        stream.send(PROGRESS).await;
         transcript.push(stream.silence().await);
+
         put(server.url(), "elsewhere", "").await;
         transcript.push(stream.next_summary().await);
-        stream.ask(PROGRESS).await;
-        let answer = loop {
+        stream.send(PROGRESS).await;
+        let response = loop {
             let next = stream.next_summary().await;
             if next != transcript[2] {
                 break next;
             }
         };
-        transcript.push(answer);
+        transcript.push(response);
         transcript
     });
     assert_eq!(transcript.await, ["0@1 created", "nothing", "0@2", "-1@2"]);
@@ -50,13 +51,14 @@ async fn a_watcher_of_a_future_revision_gets_no_progress() {
 
 /// Clients that reconnected together must not all get their progress notifications together.
 #[tokio::test(flavor = "multi_thread")]
-async fn each_stream_has_a_clock_of_its_own_for_progress() {
+async fn each_stream_has_own_progress_timer() {
     const PERIOD: Duration = Duration::from_secs(1);
     const STREAMS: u32 = 6;
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let flag = "--watch-progress-notify-interval=1s";
         let server = Server::start(kind, folder.path(), &[flag]);
+
         let mut streams = Vec::new();
         for _ in 0..STREAMS {
             let opened = Instant::now();
@@ -64,21 +66,22 @@ async fn each_stream_has_a_clock_of_its_own_for_progress() {
             streams.push(tokio::spawn(async move {
                 assert!(stream.next().await.unwrap().created);
                 let progress = stream.next().await.unwrap();
-                (outline(&progress), opened.elapsed())
+                (describe_response(&progress), opened.elapsed())
             }));
             tokio::time::sleep(PERIOD / STREAMS).await;
         }
+
         for stream in streams {
-            let (summary, behind) = stream.await.unwrap();
-            assert!(summary == "0@1" && behind >= PERIOD, "{kind:?}: {behind:?}");
+            let (summary, delay) = stream.await.unwrap();
+            assert!(summary == "0@1" && delay >= PERIOD, "{kind:?}: {delay:?}");
         }
     }
 }
 
 /// Go's client cancels a watcher that the server has ended, and then reuses its ID.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watcher_that_compaction_ended_is_there_until_it_is_canceled() {
-    let transcript = both(&[], async |server| {
+async fn compacted_watcher_keeps_id_until_canceled() {
+    let transcript = compare_servers(&[], async |server| {
         for _ in 0..3 {
             put(server.url(), "a", "").await;
         }
@@ -88,26 +91,30 @@ async fn a_watcher_that_compaction_ended_is_there_until_it_is_canceled() {
         };
         let mut kv = KvClient::new(channel(server.url()));
         kv.compact(compact).await.unwrap();
-        let seventh = |start| WatchCreateRequest {
+
+        let watcher_7 = |start| WatchCreateRequest {
             watch_id: 7,
             ..watch("a", start)
         };
-        let create = |start| RequestUnion::CreateRequest(seventh(start));
+        let create = |start| RequestUnion::CreateRequest(watcher_7(start));
         let cancel = || RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 7 });
-        let mut stream = Watch::open(server, seventh(2)).await;
+
+        let mut stream = Watch::open(server, watcher_7(2)).await;
         let mut transcript = vec![stream.next_summary().await, stream.next_summary().await];
         for (answered, silent) in [(create(4), PROGRESS), (cancel(), cancel())] {
-            stream.ask(answered).await;
+            stream.send(answered).await;
             transcript.push(stream.next_summary().await);
-            stream.ask(silent).await;
+            stream.send(silent).await;
             transcript.push(stream.silence().await);
         }
-        stream.ask(create(4)).await;
+
+        stream.send(create(4)).await;
         transcript.extend([stream.next_summary().await, stream.next_summary().await]);
-        stream.ask(PROGRESS).await;
+        stream.send(PROGRESS).await;
         transcript.push(stream.next_summary().await);
         transcript
     });
+
     let expected = [
         "7@4 created",
         "7@0 canceled compacted at 3",
@@ -125,13 +132,14 @@ async fn a_watcher_that_compaction_ended_is_there_until_it_is_canceled() {
 /// A revision that exceeds the request size limit is fragmented for watchers that request fragments, and sent whole to
 /// others.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_response_is_fragmented_on_request() {
+async fn long_response_is_fragmented_on_request() {
     const KEYS: usize = 20;
     let value = "v".repeat(200_000);
-    let transcript = both(&[], async |server| {
+    let transcript = compare_servers(&[], async |server| {
         for n in 0..KEYS {
             put(server.url(), &format!("k{n:02}"), &value).await;
         }
+
         let mut streams = Vec::new();
         for fragment in [true, false] {
             let all = WatchCreateRequest {
@@ -144,6 +152,7 @@ async fn a_long_response_is_fragmented_on_request() {
             assert!(stream.next().await.unwrap().created);
             streams.push(stream);
         }
+
         let delete = DeleteRangeRequest {
             key: "k".into(),
             range_end: "l".into(),
@@ -151,11 +160,12 @@ async fn a_long_response_is_fragmented_on_request() {
         };
         let mut kv = KvClient::new(channel(server.url()));
         kv.delete_range(delete).await.unwrap();
+
         let mut transcript = Vec::new();
         for stream in &mut streams {
             loop {
                 let part = stream.next().await.unwrap();
-                transcript.push(outline(&part));
+                transcript.push(describe_response(&part));
                 if !part.fragment {
                     break;
                 }
@@ -163,10 +173,11 @@ async fn a_long_response_is_fragmented_on_request() {
         }
         transcript
     });
+
     let transcript = transcript.await;
-    let follows = transcript.iter().map(|part| part.contains("more follows"));
+    let is_fragment = transcript.iter().map(|part| part.contains("more follows"));
     assert_eq!(
-        follows.collect::<Vec<_>>(),
+        is_fragment.collect::<Vec<_>>(),
         [true, false, false],
         "{transcript:?}"
     );

@@ -29,7 +29,7 @@ impl<'a> HttpRequest<'a> {
         }
     }
 
-    pub fn of(method: &'a str, path: &'a str) -> Self {
+    pub fn new(method: &'a str, path: &'a str) -> Self {
         Self {
             method,
             path,
@@ -38,7 +38,7 @@ impl<'a> HttpRequest<'a> {
         }
     }
 
-    pub fn with(mut self, headers: &'a [(&'a str, &'a str)]) -> Self {
+    pub fn with_headers(mut self, headers: &'a [(&'a str, &'a str)]) -> Self {
         self.headers = headers;
         self
     }
@@ -57,67 +57,72 @@ impl<'a> HttpRequest<'a> {
 
     /// Sends the request and reads the whole response.
     pub fn send(&self, port: u16) -> HttpResponse {
-        self.open(port).whole()
+        self.open(port).read_all()
     }
 
     /// Sends the request and reads the head of the response.
     pub fn open(&self, port: u16) -> Stream {
-        let mut open = Open::new(self, port, Some(self.body.len()));
+        let mut open = PendingRequest::new(self, port, Some(self.body.len()));
         open.send(self.body);
-        open.answer()
+        open.response()
     }
 
     /// Starts a request with a chunked body.
-    pub fn begin(&self, port: u16) -> Open {
-        Open::new(self, port, None)
+    pub fn begin(&self, port: u16) -> PendingRequest {
+        PendingRequest::new(self, port, None)
     }
 }
 
 /// A request whose body is incomplete.
-pub struct Open {
+pub struct PendingRequest {
     stream: TcpStream,
     chunked: bool,
-    without_body: bool,
+    is_head: bool,
 }
 
-impl Open {
-    fn new(ask: &HttpRequest<'_>, port: u16, length: Option<usize>) -> Self {
+impl PendingRequest {
+    fn new(request: &HttpRequest<'_>, port: u16, length: Option<usize>) -> Self {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
         stream.set_nodelay(true).unwrap();
         let length_line = match length {
-            Some(0) if ask.method != "POST" => String::new(),
+            Some(0) if request.method != "POST" => String::new(),
             Some(length) => format!("Content-Length: {length}\r\n"),
             None => "Transfer-Encoding: chunked\r\n".to_owned(),
         };
-        let head = ask.head(port);
+
+        let head = request.head(port);
         write!(stream, "{head}{length_line}\r\n").unwrap();
         Self {
             stream,
             chunked: length.is_none(),
-            without_body: ask.method == "HEAD",
+            is_head: request.method == "HEAD",
         }
     }
 
     /// Sends a chunk of the body.
-    pub fn send(&mut self, piece: &str) {
+    pub fn send(&mut self, chunk: &str) {
         let sent = if self.chunked {
-            write!(self.stream, "{:x}\r\n{piece}\r\n", piece.len())
+            write!(self.stream, "{:x}\r\n{chunk}\r\n", chunk.len())
         } else {
-            write!(self.stream, "{piece}")
+            write!(self.stream, "{chunk}")
         };
         // A server that refuses a request need not read all of it.
         let _ = sent;
     }
 
     /// Reads the head of the response. More of the body may follow.
-    pub fn answer(&self) -> Stream {
+    pub fn response(&self) -> Stream {
         let mut reader = BufReader::new(self.stream.try_clone().unwrap());
         let mut line = String::new();
         reader.read_line(&mut line).unwrap();
-        let status = line.split(' ').nth(1);
-        let status = status.unwrap_or_else(|| panic!("no answer: {line:?}"));
-        let status = status.parse().unwrap();
+        let status = line
+            .split(' ')
+            .nth(1)
+            .unwrap_or_else(|| panic!("no answer: {line:?}"))
+            .parse()
+            .unwrap();
+
         let mut headers = BTreeMap::new();
         loop {
             let mut line = String::new();
@@ -128,12 +133,14 @@ impl Open {
             let name = name.to_ascii_lowercase();
             headers.insert(name, value.trim().to_owned());
         }
-        let length = headers.get("content-length");
-        let length = length.map(|length| length.parse().unwrap());
+
+        let length = headers
+            .get("content-length")
+            .map(|length| length.parse().unwrap());
         Stream {
             status,
             chunked: headers.contains_key("transfer-encoding"),
-            length: if self.without_body { Some(0) } else { length },
+            length: if self.is_head { Some(0) } else { length },
             headers,
             reader,
             rest: Vec::new(),
@@ -153,21 +160,22 @@ pub struct Stream {
 
 impl Stream {
     /// The next chunk; empty at the end.
-    fn piece(&mut self) -> Vec<u8> {
+    fn chunk(&mut self) -> Vec<u8> {
         if !self.chunked {
             let mut body = vec![0; self.length.take().unwrap_or_default()];
             self.reader.read_exact(&mut body).unwrap();
             return body;
         }
+
         let mut line = String::new();
         self.reader.read_line(&mut line).unwrap();
-        let length = usize::from_str_radix(line.trim_end(), 16);
-        let length = length.unwrap_or_else(|_| panic!("broken off: {line:?}"));
-        let mut piece = vec![0; length];
-        self.reader.read_exact(&mut piece).unwrap();
+        let length = usize::from_str_radix(line.trim_end(), 16)
+            .unwrap_or_else(|_| panic!("broken off: {line:?}"));
+        let mut chunk = vec![0; length];
+        self.reader.read_exact(&mut chunk).unwrap();
         let mut end = String::new();
         self.reader.read_line(&mut end).unwrap();
-        piece
+        chunk
     }
 
     /// The next line; `None` at the end.
@@ -178,12 +186,12 @@ impl Stream {
                 let line = String::from_utf8(line).unwrap();
                 return Some(line.trim_end().to_owned());
             }
-            let piece = self.piece();
-            if piece.is_empty() {
+            let chunk = self.chunk();
+            if chunk.is_empty() {
                 assert!(self.rest.is_empty(), "ends within a line");
                 return None;
             }
-            self.rest.extend(piece);
+            self.rest.extend(chunk);
         }
     }
 
@@ -191,17 +199,17 @@ impl Stream {
     pub fn bytes(mut self) -> (BTreeMap<String, String>, Vec<u8>) {
         let mut body = Vec::new();
         loop {
-            let piece = self.piece();
-            if piece.is_empty() {
+            let chunk = self.chunk();
+            if chunk.is_empty() {
                 break;
             }
-            body.extend(piece);
+            body.extend(chunk);
         }
         (self.headers, body)
     }
 
     /// The whole response.
-    pub fn whole(self) -> HttpResponse {
+    pub fn read_all(self) -> HttpResponse {
         let status = self.status;
         let (headers, body) = self.bytes();
         HttpResponse {
@@ -235,7 +243,8 @@ impl HttpResponse {
 /// `proto:`.
 pub fn comparable(text: &str) -> String {
     let mut out = String::new();
-    let (mut quoted, mut escaped) = (false, false);
+    let mut quoted = false;
+    let mut escaped = false;
     for character in text.chars() {
         match (quoted, character) {
             (false, ' ') if text.starts_with('{') => continue,
@@ -252,11 +261,11 @@ pub fn comparable(text: &str) -> String {
 fn masked(text: &str) -> String {
     let mut out = String::new();
     let mut rest = text;
-    while let Some((before, behind)) = rest.split_once("\"raft_term\":\"") {
-        let (_, behind) = behind.split_once('"').unwrap();
+    while let Some((before, after)) = rest.split_once("\"raft_term\":\"") {
+        let (_, after) = after.split_once('"').unwrap();
         out += before;
         out += "\"raft_term\":\"\"";
-        rest = behind;
+        rest = after;
     }
     out + rest
 }

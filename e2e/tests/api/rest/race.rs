@@ -5,72 +5,78 @@ use e2e::{Authority, Issue, free_port, replace};
 use serde_json::Value;
 
 use crate::api::rest::{
-    Pair,
+    ServerPair,
     http::{HttpRequest, Stream, comparable},
     secured::plain_port,
 };
 
 /// Both servers, seen by the user whose tokens these are.
 struct Racer {
-    pair: Pair,
+    pair: ServerPair,
     /// The values of the `Authorization` header; `None` for an anonymous client.
     tokens: Option<[String; 2]>,
 }
 
 impl Racer {
-    fn open(&self, ask: HttpRequest<'_>) -> [Stream; 2] {
-        [0, 1].map(|at| {
-            let token = self.tokens.as_ref().map(|tokens| tokens[at].as_str());
+    fn open(&self, request: HttpRequest<'_>) -> [Stream; 2] {
+        [0, 1].map(|index| {
+            let token = self.tokens.as_ref().map(|tokens| tokens[index].as_str());
             let headers = token.map(|token| ("Authorization", token));
-            ask.with(headers.as_slice()).open(self.pair.ports()[at])
+            request
+                .with_headers(headers.as_slice())
+                .open(self.pair.ports()[index])
         })
     }
 
     /// Sends a request to both servers and returns the JSON response, which must be equal. Over TLS, etcd adds the
     /// headers of its internal gRPC call.
-    fn ask(&self, ask: HttpRequest<'_>) -> Value {
-        let [etcd, cairn] = self.open(ask).map(|answer| {
-            let answer = answer.whole().comparable();
-            (answer.status, answer.body)
+    fn compare(&self, request: HttpRequest<'_>) -> Value {
+        let [etcd, cairn] = self.open(request).map(|response| {
+            let response = response.read_all().comparable();
+            (response.status, response.body)
         });
-        assert_eq!(cairn, etcd, "{ask:?}");
-        serde_json::from_str(&cairn.1).unwrap_or_else(|_| panic!("{ask:?} {cairn:?}"))
+        assert_eq!(cairn, etcd, "{request:?}");
+        serde_json::from_str(&cairn.1).unwrap_or_else(|_| panic!("{request:?} {cairn:?}"))
     }
 
     fn post(&self, path: &str, body: &str) -> Value {
-        self.ask(HttpRequest::post(path, body))
+        self.compare(HttpRequest::post(path, body))
     }
 
     /// Authenticates, as Patroni does at its start.
     fn log_in(&mut self, body: &str) {
-        let answers = self.open(HttpRequest::post("/v3/auth/authenticate", body));
-        self.tokens = Some(answers.map(|answer| {
-            let answer = answer.whole();
-            let json: Value = serde_json::from_str(&answer.body).unwrap();
+        let responses = self.open(HttpRequest::post("/v3/auth/authenticate", body));
+        self.tokens = Some(responses.map(|response| {
+            let response = response.read_all();
+            let json: Value = serde_json::from_str(&response.body).unwrap();
             let token = json["token"].as_str();
-            token.unwrap_or_else(|| panic!("{answer:?}")).to_owned()
+            token.unwrap_or_else(|| panic!("{response:?}")).to_owned()
         }));
     }
 
     fn race(&self) {
-        let version = self.ask(HttpRequest::of("GET", "/version"));
+        let version = self.compare(HttpRequest::new("GET", "/version"));
         assert!(version["etcdcluster"].as_str().unwrap() > "3.4");
         self.post("/v3/cluster/member/list", "{}");
         self.post("/v3/lease/grant", r#"{"TTL":30,"ID":1001}"#);
         self.post("/v3/lease/grant", r#"{"TTL":30,"ID":1002}"#);
-        let race = |lease: u32, candidate: &str| {
+
+        // Two candidates try to create the key `leader`: `ann` wins and `bob` loses.
+        let acquire = |lease: u32, candidate: &str| {
             format!(
                 r#"{{"compare":[{{"target":"CREATE","create_revision":0,"key":"bGVhZGVy"}}],
                 "success":[{{"request_put":{{"key":"bGVhZGVy","value":"{candidate}","lease":"{lease}"}}}}],
                 "failure":[{{"request_range":{{"key":"bGVhZGVy"}}}}]}}"#
             )
         };
-        let won = self.post("/v3/kv/txn", &race(1001, "YW5u"));
+        let won = self.post("/v3/kv/txn", &acquire(1001, "YW5u"));
         assert_eq!(won["succeeded"], true);
-        let lost = self.post("/v3/kv/txn", &race(1002, "Ym9i"));
+        let lost = self.post("/v3/kv/txn", &acquire(1002, "Ym9i"));
         assert_eq!(lost["succeeded"], Value::Null);
         let holder = &lost["responses"][0]["response_range"]["kvs"][0];
         assert_eq!(holder["value"], "YW5u");
+
+        // The loser watches the key, and wins after the winner's lease ends.
         let revision = holder["mod_revision"].as_str().unwrap();
         let watch = format!(
             r#"{{"create_request":{{"key":"bGVhZGVy","range_end":"bGVhZGVz","start_revision":"{revision}",
@@ -86,15 +92,17 @@ impl Racer {
         };
         assert!(next().contains("created"));
         assert!(next().contains("YW5u"));
+
         let renewed = self.post("/v3/lease/keepalive", r#"{"ID":1001}"#);
         assert_eq!(renewed["result"]["TTL"], "30");
         self.post("/v3/lease/revoke", r#"{"ID":1001}"#);
-        let gone = next();
+        let deletion = next();
         assert!(
-            gone.contains(r#""type":"DELETE""#) && gone.contains("YW5u"),
-            "{gone}"
+            deletion.contains(r#""type":"DELETE""#) && deletion.contains("YW5u"),
+            "{deletion}"
         );
-        let won = self.post("/v3/kv/txn", &race(1002, "Ym9i"));
+
+        let won = self.post("/v3/kv/txn", &acquire(1002, "Ym9i"));
         assert_eq!(won["succeeded"], true);
         assert!(next().contains("Ym9i"));
         let expired = self.post("/v3/lease/keepalive", r#"{"ID":1001}"#);
@@ -103,27 +111,30 @@ impl Racer {
 }
 
 #[test]
-fn a_leader_race_over_rest_goes_as_with_etcd() {
-    let (pair, tokens) = (Pair::start(&[]), None);
+fn patroni_leader_race_matches_etcd() {
+    let pair = ServerPair::start(&[]);
+    let tokens = None;
     Racer { pair, tokens }.race();
 }
 
 #[test]
-fn a_users_leader_race_over_tls_goes_as_with_etcd() {
+fn patroni_leader_race_with_tls_and_auth_matches_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("ca");
     let bundle = folder.path().join("ca.crt");
     replace(&bundle, ca.pem().as_bytes());
-    let shown = ca.issue(folder.path(), "member", &Issue::default());
-    let secured = [free_port(), free_port()];
-    let listen = secured.map(|port| format!("--listen-client-urls=https://127.0.0.1:{port}"));
-    let certificate = format!("--cert-file={}", shown.certificate.display());
-    let key = format!("--key-file={}", shown.key.display());
+    let key_files = ca.issue(folder.path(), "member", &Issue::default());
+
+    let tls_ports = [free_port(), free_port()];
+    let listen = tls_ports.map(|port| format!("--listen-client-urls=https://127.0.0.1:{port}"));
+    let certificate = format!("--cert-file={}", key_files.certificate.display());
+    let key = format!("--key-file={}", key_files.key.display());
     let flags = listen
         .each_ref()
         .map(|listen| [listen.as_str(), &certificate, &key]);
-    let ports = secured.map(|port| plain_port(&bundle, port));
-    let pair = Pair::start_each(flags.each_ref().map(|flags| &flags[..]), Some(ports));
+    let ports = tls_ports.map(|port| plain_port(&bundle, port));
+    let pair = ServerPair::start_each(flags.each_ref().map(|flags| &flags[..]), Some(ports));
+
     let mut racer = Racer { pair, tokens: None };
     let leader = r#"{"permType":"READWRITE","key":"bGVhZGVy","range_end":"bGVhZGVz"}"#;
     for (path, body) in [
@@ -138,9 +149,10 @@ fn a_users_leader_race_over_tls_goes_as_with_etcd() {
         ("/v3/auth/user/grant", r#"{"user":"ann","role":"racer"}"#),
         ("/v3/auth/enable", "{}"),
     ] {
-        let done = racer.post(path, body);
-        assert!(done["header"].is_object(), "{path} {done}");
+        let response = racer.post(path, body);
+        assert!(response["header"].is_object(), "{path} {response}");
     }
+
     racer.log_in(r#"{"name":"ann","password":"a"}"#);
     racer.race();
 }

@@ -10,18 +10,18 @@ use e2e::setting;
 use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
-use super::{HttpRequest, Pair};
+use super::{HttpRequest, ServerPair};
 
 /// Requests in the gate.
 const REQUESTS: u64 = 3000;
 /// The maximum number of differences that are printed.
-const SHOWN: usize = 20;
+const MAX_SHOWN_DIFFERENCES: usize = 20;
 /// The maximum nesting depth of messages.
-const DEPTH: usize = 6;
+const MAX_DEPTH: usize = 6;
 
 /// Paths that change the server's users or members, or whose responses always differ: times, random IDs, sizes. Streams
 /// report undecodable requests differently in Cairn.
-const LEFT_OUT: &[&str] = &[
+const SKIPPED_PATHS: &[&str] = &[
     "/v3/auth/disable",
     "/v3/auth/enable",
     "/v3/cluster/member/add",
@@ -47,7 +47,7 @@ const TEXTS: &[&str] = &[
 ];
 const NUMBERS: &[&str] = &["0", "1", "\"2\"", "3", "\"5\"", "7", "2e1", "30.0", "-1"];
 /// Unusual values, some of which are valid for some field types.
-const ODD: &[&str] = &[
+const UNUSUAL_VALUES: &[&str] = &[
     "null",
     "true",
     "\"true\"",
@@ -87,30 +87,32 @@ const NOISE: &[char] = &[
     '\u{0}', '/',
 ];
 
-struct Bodies(StdRng);
+struct BodyGenerator(StdRng);
 
-impl Bodies {
-    fn one_of<T: Copy>(&mut self, of: &[T]) -> T {
-        *of.choose(&mut self.0).unwrap()
+impl BodyGenerator {
+    fn one_of<T: Copy>(&mut self, choices: &[T]) -> T {
+        *choices.choose(&mut self.0).unwrap()
     }
 
-    fn body(&mut self, of: &MessageDescriptor) -> String {
-        let mut body = self.message(of, 0);
+    fn body(&mut self, descriptor: &MessageDescriptor) -> String {
+        let mut body = self.message(descriptor, 0);
+
+        // Sometimes break the syntax.
         if self.0.random_bool(0.15) {
-            let at: Vec<usize> = body.char_indices().map(|(at, _)| at).collect();
-            let at = self.one_of(&at);
+            let offsets: Vec<usize> = body.char_indices().map(|(offset, _)| offset).collect();
+            let offset = self.one_of(&offsets);
             match self.0.random_range(0..3) {
-                0 => body.truncate(at),
-                1 => drop(body.remove(at)),
-                _ => body.insert(at, self.one_of(NOISE)),
+                0 => body.truncate(offset),
+                1 => drop(body.remove(offset)),
+                _ => body.insert(offset, self.one_of(NOISE)),
             }
         }
         body
     }
 
-    fn message(&mut self, of: &MessageDescriptor, depth: usize) -> String {
+    fn message(&mut self, descriptor: &MessageDescriptor, depth: usize) -> String {
         let mut fields = Vec::new();
-        for field in of.fields().filter(|_| depth < DEPTH) {
+        for field in descriptor.fields().filter(|_| depth < MAX_DEPTH) {
             let times = match self.0.random_range(0..100) {
                 0..50 => 0,
                 50..98 => 1,
@@ -121,7 +123,7 @@ impl Bodies {
             }
         }
         if self.0.random_bool(0.03) {
-            fields.push(format!("\"unknown\":{}", self.one_of(ODD)));
+            fields.push(format!("\"unknown\":{}", self.one_of(UNUSUAL_VALUES)));
         }
         let separator = self.one_of(&[",", ",", " , ", ",\n\t"]);
         format!("{{{}}}", fields.join(separator))
@@ -145,7 +147,7 @@ impl Bodies {
 
     fn value(&mut self, field: &FieldDescriptor, depth: usize) -> String {
         if self.0.random_bool(0.04) {
-            return self.one_of(ODD).to_owned();
+            return self.one_of(UNUSUAL_VALUES).to_owned();
         }
         match field.kind() {
             Kind::Bytes => {
@@ -158,8 +160,11 @@ impl Bodies {
             }
             Kind::Bool => self.one_of(&["true", "false"]).to_owned(),
             Kind::String => self.one_of(TEXTS).to_owned(),
-            Kind::Enum(of) => {
-                let names: Vec<String> = of.values().map(|of| of.name().to_owned()).collect();
+            Kind::Enum(descriptor) => {
+                let names: Vec<String> = descriptor
+                    .values()
+                    .map(|value| value.name().to_owned())
+                    .collect();
                 match self.0.random_range(0..10) {
                     0 => self
                         .one_of(&["9", "-1", "\"1\"", "\"NONE\"", "1.0"])
@@ -168,7 +173,7 @@ impl Bodies {
                     _ => format!("\"{}\"", names.choose(&mut self.0).unwrap()),
                 }
             }
-            Kind::Message(of) => self.message(&of, depth + 1),
+            Kind::Message(descriptor) => self.message(&descriptor, depth + 1),
             _ => self.one_of(NUMBERS).to_owned(),
         }
     }
@@ -180,58 +185,66 @@ fn paths() -> Vec<(&'static str, MessageDescriptor)> {
     let input_of = |name: &str| {
         let (service, method) = name.rsplit_once('.').unwrap();
         let service = pool.get_service_by_name(service).unwrap();
-        let method = service.methods().find(|of| of.name() == method);
+        let method = service
+            .methods()
+            .find(|candidate| candidate.name() == method);
         method.unwrap().input()
     };
     rest::PATHS
         .iter()
-        .filter(|(path, _)| !LEFT_OUT.iter().any(|left| path.starts_with(left)))
+        .filter(|(path, _)| {
+            !SKIPPED_PATHS
+                .iter()
+                .any(|skipped| path.starts_with(skipped))
+        })
         .map(|(path, method)| (*path, input_of(method)))
         .collect()
 }
 
 #[test]
-fn random_bodies_are_answered_as_etcd_answers_them() {
-    let (seed, requests) = (
-        setting("CAIRN_SEED", 1),
-        setting("CAIRN_REQUESTS", REQUESTS),
-    );
+fn random_bodies_match_etcd() {
+    let seed = setting("CAIRN_SEED", 1);
+    let requests = setting("CAIRN_REQUESTS", REQUESTS);
     println!("CAIRN_SEED={seed} CAIRN_REQUESTS={requests}");
-    let pair = Pair::start(&["--bcrypt-cost=4", "--unsafe-no-fsync"]);
+    let pair = ServerPair::start(&["--bcrypt-cost=4", "--unsafe-no-fsync"]);
     for id in [1, 2, 5, 7] {
         let body = format!(r#"{{"TTL":"1000000","ID":"{id}"}}"#);
-        pair.ask(HttpRequest::post("/v3/lease/grant", &body));
+        pair.compare(HttpRequest::post("/v3/lease/grant", &body));
     }
+
     let paths = paths();
     // These paths have most of the fields that can go wrong.
     let kv: Vec<_> = paths
         .iter()
         .filter(|(path, _)| path.starts_with("/v3/kv"))
         .collect();
-    let mut bodies = Bodies(StdRng::seed_from_u64(seed));
-    let mut wrong = Vec::new();
-    let mut taken = 0;
+
+    let mut generator = BodyGenerator(StdRng::seed_from_u64(seed));
+    let mut differences = Vec::new();
+    let mut accepted = 0;
     for _ in 0..requests {
-        let (path, input) = if bodies.0.random_bool(0.7) {
-            *kv.choose(&mut bodies.0).unwrap()
+        let (path, input) = if generator.0.random_bool(0.7) {
+            *kv.choose(&mut generator.0).unwrap()
         } else {
-            paths.choose(&mut bodies.0).unwrap()
+            paths.choose(&mut generator.0).unwrap()
         };
-        let body = bodies.body(input);
-        let ask = HttpRequest::post(path, &body);
-        let [etcd, cairn] = pair.ports().map(|port| ask.send(port).comparable());
-        taken += u64::from(etcd.status == 200);
+
+        let body = generator.body(input);
+        let request = HttpRequest::post(path, &body);
+        let [etcd, cairn] = pair.ports().map(|port| request.send(port).comparable());
+        accepted += u64::from(etcd.status == 200);
         if etcd != cairn {
-            wrong.push(format!(
+            differences.push(format!(
                 "{path} {body}\n etcd:  {etcd:?}\n cairn: {cairn:?}"
             ));
         }
-        if wrong.len() == SHOWN {
+        if differences.len() == MAX_SHOWN_DIFFERENCES {
             break;
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
     // Enough of the requests must be valid.
-    println!("{taken} of {requests} were taken");
-    assert!(taken > requests / 5);
+    println!("{accepted} of {requests} were taken");
+    assert!(accepted > requests / 5);
 }

@@ -15,14 +15,14 @@ use super::http::{LIMIT, comparable};
 /// Connects, with or without a client certificate.
 async fn connect(
     ca: &Path,
-    shown: Option<&KeyFiles>,
+    key_files: Option<&KeyFiles>,
     port: u16,
     alpn: &str,
 ) -> TlsStream<TcpStream> {
     let options = Options {
-        certificate: shown.map(|shown| Pair {
-            certificate: shown.certificate.clone(),
-            key: shown.key.clone(),
+        certificate: key_files.map(|key_files| Pair {
+            certificate: key_files.certificate.clone(),
+            key: key_files.key.clone(),
         }),
         trusted_ca: Some(ca.to_owned()),
         ..Options::default()
@@ -30,6 +30,7 @@ async fn connect(
     let tls = Tls::load("test", options).unwrap();
     let mut config = (*tls.client_config().unwrap()).clone();
     config.alpn_protocols = vec![alpn.as_bytes().to_vec()];
+
     let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let name = ServerName::try_from("127.0.0.1").unwrap();
     let connector = TlsConnector::from(Arc::new(config));
@@ -68,21 +69,23 @@ async fn post(stream: TlsStream<TcpStream>, alpn: &str, path: &str, body: &str) 
         .header("accept", "*/*")
         .body(Full::new(Bytes::from(body.to_owned())))
         .unwrap();
+
     let io = TokioIo::new(stream);
     let response = match alpn {
         "h2" => {
-            let made = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await;
-            let (mut sender, connection) = made.unwrap();
+            let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await;
+            let (mut sender, connection) = handshake.unwrap();
             tokio::spawn(connection);
             sender.send_request(request).await
         }
         _ => {
-            let made = hyper::client::conn::http1::handshake(io).await;
-            let (mut sender, connection) = made.unwrap();
+            let handshake = hyper::client::conn::http1::handshake(io).await;
+            let (mut sender, connection) = handshake.unwrap();
             tokio::spawn(connection);
             sender.send_request(request).await
         }
     };
+
     let response = response.unwrap();
     let status = response.status().as_u16();
     let body = response.into_body().collect().await.unwrap().to_bytes();
@@ -91,35 +94,37 @@ async fn post(stream: TlsStream<TcpStream>, alpn: &str, path: &str, body: &str) 
 
 /// etcd calls itself for REST requests, and may have a separate client certificate for that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_that_only_answers_needs_another_that_calls() {
+async fn server_only_certificate_works_with_client_cert_file() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("ca");
     let bundle = folder.path().join("ca.crt");
     replace(&bundle, ca.pem().as_bytes());
-    let answers = Issue {
+    let server_only = Issue {
         for_clients: false,
         ..Issue::default()
     };
-    let answers = ca.issue(folder.path(), "answers", &answers);
-    let calls = ca.issue(folder.path(), "calls", &Issue::default());
+    let server_only = ca.issue(folder.path(), "answers", &server_only);
+    let client_certificate = ca.issue(folder.path(), "calls", &Issue::default());
+
     let flag = |name: &str, file: &Path| format!("--{name}={}", file.display());
     let flags = vec![
-        flag("cert-file", &answers.certificate),
-        flag("key-file", &answers.key),
-        flag("client-cert-file", &calls.certificate),
-        flag("client-key-file", &calls.key),
+        flag("cert-file", &server_only.certificate),
+        flag("key-file", &server_only.key),
+        flag("client-cert-file", &client_certificate.certificate),
+        flag("client-key-file", &client_certificate.key),
         flag("trusted-ca-file", &bundle),
         "--client-cert-auth".to_owned(),
-        flag("peer-cert-file", &calls.certificate),
-        flag("peer-key-file", &calls.key),
+        flag("peer-cert-file", &client_certificate.certificate),
+        flag("peer-key-file", &client_certificate.key),
         flag("peer-trusted-ca-file", &bundle),
     ];
+
     for kind in [Kind::Etcd, Kind::Cairn] {
         let member = Member::new(kind, &format!("{kind:?}")).with_tls(flags.clone());
         let mut server = member.launch(folder.path(), &[&member], "new");
         server.wait_ready();
         let port = server.url().rsplit_once(':').unwrap().1.parse().unwrap();
-        let stream = connect(&bundle, Some(&calls), port, "h2").await;
+        let stream = connect(&bundle, Some(&client_certificate), port, "h2").await;
         let put = r#"{"key":"Zm9v","value":"YmFy"}"#;
         let (status, responses) = post(stream, "h2", "/v3/kv/put", put).await;
         assert_eq!(status, 200, "{kind:?}: {responses}");
@@ -127,12 +132,12 @@ async fn a_certificate_that_only_answers_needs_another_that_calls() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificates_name_does_not_pass_the_gateway() {
+async fn certificate_common_name_is_refused_by_gateway() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("ca");
     let bundle = folder.path().join("ca.crt");
     replace(&bundle, ca.pem().as_bytes());
-    let shown = ca.issue(folder.path(), "member", &Issue::default());
+    let key_files = ca.issue(folder.path(), "member", &Issue::default());
     let root = Issue {
         name: "root",
         ..Issue::default()
@@ -143,15 +148,17 @@ async fn a_certificates_name_does_not_pass_the_gateway() {
         ..Issue::default()
     };
     let nameless = ca.issue(folder.path(), "nameless", &nameless);
+
     let flags = |prefix: &str| {
         let path = |path: &Path| path.display().to_string();
         [
-            format!("--{prefix}cert-file={}", path(&shown.certificate)),
-            format!("--{prefix}key-file={}", path(&shown.key)),
+            format!("--{prefix}cert-file={}", path(&key_files.certificate)),
+            format!("--{prefix}key-file={}", path(&key_files.key)),
             format!("--{prefix}trusted-ca-file={}", path(&bundle)),
             format!("--{prefix}client-cert-auth"),
         ]
     };
+
     let mut responses = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
         let all = [flags(""), flags("peer-")].concat();
@@ -159,39 +166,44 @@ async fn a_certificates_name_does_not_pass_the_gateway() {
         let mut server = member.launch(folder.path(), &[&member], "new");
         server.wait_ready();
         let port = server.url().rsplit_once(':').unwrap().1.parse().unwrap();
-        let mut answers = Vec::new();
-        let mut ask = async |certificate: &KeyFiles, alpn: &str, path: &str, body: &str| {
-            let asked = async {
+
+        let mut transcript = Vec::new();
+        let mut record_post = async |certificate: &KeyFiles, alpn: &str, path: &str, body: &str| {
+            let exchange = async {
                 let stream = connect(&bundle, Some(certificate), port, alpn).await;
                 post(stream, alpn, path, body).await
             };
-            let (status, text) = tokio::time::timeout(LIMIT, asked).await.unwrap();
+            let (status, text) = tokio::time::timeout(LIMIT, exchange).await.unwrap();
             // The IDs of the servers differ, so only the status code and the error are compared.
             let text = if status == 200 { String::new() } else { text };
-            answers.push((path.to_owned(), alpn.to_owned(), status, text));
+            transcript.push((path.to_owned(), alpn.to_owned(), status, text));
         };
+
         let put = r#"{"key":"Zm9v","value":"YmFy"}"#;
         for alpn in ["h2", "http/1.1"] {
-            ask(&root, alpn, "/v3/kv/put", put).await;
-            ask(&root, alpn, "/v3beta/kv/put", put).await;
-            ask(&root, alpn, "/v3/kv/put", "{").await;
+            record_post(&root, alpn, "/v3/kv/put", put).await;
+            record_post(&root, alpn, "/v3beta/kv/put", put).await;
+            record_post(&root, alpn, "/v3/kv/put", "{").await;
         }
+
         for (path, body) in [
             ("/v3/auth/user/add", r#"{"name":"root","password":"r"}"#),
             ("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#),
             ("/v3/auth/enable", "{}"),
         ] {
-            ask(&root, "h2", path, body).await;
+            record_post(&root, "h2", path, body).await;
         }
+
         for alpn in ["h2", "http/1.1"] {
             for certificate in [&root, &nameless] {
-                ask(certificate, alpn, "/v3/kv/put", put).await;
-                ask(certificate, alpn, "/v3beta/kv/put", put).await;
-                ask(certificate, alpn, "/version", "").await;
+                record_post(certificate, alpn, "/v3/kv/put", put).await;
+                record_post(certificate, alpn, "/v3beta/kv/put", put).await;
+                record_post(certificate, alpn, "/version", "").await;
             }
         }
-        responses.push(answers);
+        responses.push(transcript);
     }
+
     assert_eq!(responses[1], responses[0]);
     let refused = responses[1]
         .iter()

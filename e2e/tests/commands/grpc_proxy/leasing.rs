@@ -1,0 +1,216 @@
+//! With a leasing prefix, a proxy owns the keys that it has read, and serves them without a member.
+
+use std::{
+    slice,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
+
+use e2e::{
+    Kind,
+    client::{LIMIT, channel, eventually},
+};
+use proto::etcdserverpb::{
+    DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp,
+    TxnRequest, kv_client::KvClient, lease_client::LeaseClient, request_op::Request,
+};
+use tokio::time::timeout;
+use tonic::transport::Channel;
+
+use super::{ProxiedServer, Proxy, compare, compare_txn, metric, put};
+
+/// The prefix under which the owners of keys are recorded.
+const LEASING: &str = "--experimental-leasing-prefix=owners/";
+
+/// Except for writes to unowned keys, which etcd's proxy executes twice.
+#[test]
+fn owned_keys_match_etcd_proxy() {
+    let pair = ProxiedServer::start_pair(&[LEASING]);
+    for arguments in [
+        &["put", "a", "1"][..],
+        &["get", "a"],
+        &["get", "a"],
+        &["get", "a", "--keys-only"],
+        &["get", "a", "--consistency=s"],
+        &["put", "a", "2", "--prev-kv"],
+        &["get", "a"],
+        &["put", "", "1"],
+        &["get", "none"],
+        &["put", "none", "1"],
+        &["get", "none"],
+        &["del", "none"],
+        &["get", "none"],
+        &["del", "a", "--prev-kv"],
+        &["get", "a"],
+        &["put", "b", "1"],
+        &["get", "b"],
+        &["del", "b", "d"],
+        &["get", "b"],
+        &["put", "c", "3", "--lease=1234"],
+    ] {
+        compare(&pair, arguments);
+    }
+
+    compare_txn(&pair);
+    compare(&pair, &["get", "b"]);
+}
+
+/// Reads a key through each proxy until one responds without the member, and so owns the key. The first proxy that
+/// reads it after a write owns it until the next write.
+async fn wait_until_owned(proxied: &ProxiedServer, proxies: &[KvClient<Channel>], key: &str) {
+    let port = proxied
+        .server
+        .url()
+        .rsplit_once(':')
+        .unwrap()
+        .1
+        .parse()
+        .unwrap();
+    let read = RangeRequest {
+        key: key.to_owned().into(),
+        ..RangeRequest::default()
+    };
+    eventually("reads without the member", async || {
+        let mut seen = Vec::new();
+        for proxy in proxies {
+            let member_reads = || metric(port, "/metrics", "etcd_mvcc_range_total");
+            let before = member_reads();
+            for _ in 0..20 {
+                proxy.clone().range(read.clone()).await.unwrap();
+            }
+            let after = member_reads();
+            if before == after {
+                return Ok(());
+            }
+            seen.push((before, after));
+        }
+        Err(seen)
+    })
+    .await;
+}
+
+/// The owner of a key is not notified when the key's lease ends.
+#[tokio::test]
+async fn owned_key_is_deleted_with_its_lease() {
+    let proxied = ProxiedServer::start(Kind::Cairn, &[LEASING]);
+    let mut kv = KvClient::new(channel(&proxied.proxy.url));
+    put(&mut kv, "k", "1").await;
+    wait_until_owned(&proxied, slice::from_ref(&kv), "k").await;
+
+    let mut leases = LeaseClient::new(channel(proxied.server.url()));
+    let grant = LeaseGrantRequest { ttl: 60, id: 7 };
+    leases.lease_grant(grant).await.unwrap();
+    let request = PutRequest {
+        key: "k".into(),
+        value: "2".into(),
+        lease: 7,
+        ..PutRequest::default()
+    };
+    kv.put(request).await.unwrap();
+
+    let read = |count_only| RangeRequest {
+        key: "k".into(),
+        count_only,
+        ..RangeRequest::default()
+    };
+    for expected in [1, 0] {
+        for count_only in [false, true, false, true] {
+            let found = kv.range(read(count_only)).await.unwrap().into_inner();
+            assert_eq!(found.count, expected);
+        }
+        if expected == 1 {
+            let revoke = LeaseRevokeRequest { id: 7 };
+            leases.lease_revoke(revoke).await.unwrap();
+        }
+    }
+}
+
+/// Two proxies own a key in turns. Every read sees all earlier acknowledged writes. Without writes, reads do not reach
+/// the members.
+#[tokio::test]
+async fn one_proxy_owns_a_key_at_a_time() {
+    const WRITES: usize = 60;
+    for kinds in [[Kind::Cairn, Kind::Cairn], [Kind::Cairn, Kind::Etcd]] {
+        let proxied = ProxiedServer::start(kinds[0], &[LEASING]);
+        let other = Proxy::start(
+            kinds[1],
+            proxied.folder.path(),
+            proxied.server.url(),
+            &[LEASING],
+        );
+        let clients = [&proxied.proxy.url, &other.url].map(|url| KvClient::new(channel(url)));
+        put(&mut clients[0].clone(), "k", "0").await;
+
+        let written = AtomicUsize::new(0);
+        let reads = AtomicUsize::new(0);
+        let read_through = |index: usize| {
+            let mut kv = clients[index].clone();
+            let request = RangeRequest {
+                key: "k".into(),
+                ..RangeRequest::default()
+            };
+            async move { kv.range(request).await.unwrap().into_inner().kvs.remove(0) }
+        };
+        let reader = async |index: usize| {
+            while written.load(Relaxed) < WRITES {
+                let acknowledged = written.load(Relaxed);
+                let found = read_through(index).await;
+                let found: usize = str::from_utf8(&found.value).unwrap().parse().unwrap();
+                assert!(
+                    found >= acknowledged,
+                    "{kinds:?}: {found} after {acknowledged} by {index}"
+                );
+                reads.fetch_add(1, Relaxed);
+            }
+        };
+
+        let txn = |value: String| TxnRequest {
+            success: vec![RequestOp {
+                request: Some(Request::RequestPut(PutRequest {
+                    key: "k".into(),
+                    value: value.into(),
+                    ..PutRequest::default()
+                })),
+            }],
+            ..TxnRequest::default()
+        };
+        let writer = async {
+            for n in 1..=WRITES {
+                let mut kv = clients[n / 3 % 2].clone();
+                match n % 10 {
+                    // A transaction is a write like any other.
+                    0 => drop(kv.txn(txn(n.to_string())).await.unwrap()),
+                    _ => drop(put(&mut kv, "k", &n.to_string()).await),
+                }
+                written.store(n, Relaxed);
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+
+        timeout(LIMIT, async {
+            tokio::join!(writer, reader(0), reader(0), reader(1), reader(1))
+        })
+        .await
+        .unwrap();
+        println!("{kinds:?}: {} reads", reads.load(Relaxed));
+        wait_until_owned(&proxied, &clients, "k").await;
+
+        // A range delete removes all keys, whichever proxy owns them. The range excludes the ownership keys, because
+        // etcd's proxy would count its own.
+        let all = DeleteRangeRequest {
+            key: "a".into(),
+            range_end: "o".into(),
+            ..DeleteRangeRequest::default()
+        };
+        let deleted = clients[1].clone().delete_range(all).await.unwrap();
+        assert_eq!(deleted.into_inner().deleted, 1);
+        let read = RangeRequest {
+            key: "k".into(),
+            ..RangeRequest::default()
+        };
+        for mut kv in clients {
+            let found = kv.range(read.clone()).await.unwrap().into_inner();
+            assert_eq!(found.kvs, []);
+        }
+    }
+}
