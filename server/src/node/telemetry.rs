@@ -252,7 +252,7 @@ impl Counters {
         if !counts.requests.is_empty() {
             let mut applies = self.applies.lock();
             for requests in &counts.requests {
-                let key = (requests.op, requests.well);
+                let key = (requests.op, requests.succeeded);
                 let times = applies.entry(key);
                 let times = times.or_insert_with(|| Histogram::new(0.0001, 2.0));
                 times.observe_times(took.as_secs_f64(), requests.count);

@@ -21,29 +21,35 @@ pub(crate) fn check(
     use MessageType as T;
     let from = message.from.unwrap_or_default();
     let malformed = |problem| Err(Error::Malformed { from, problem });
+
     if message.to != Some(node.raft.id) {
         return malformed("addressed to another member");
     }
     // A request that this member forwarded to a former leader comes back if this member is now the leader.
-    let forwarded = [T::MsgPropose, T::MsgReadIndex].map(|kind| Some(kind.value()));
-    if from == 0 || (from == node.raft.id && !forwarded.contains(&message.r#type)) {
+    let forwardable = [T::MsgPropose, T::MsgReadIndex].map(|kind| Some(kind.value()));
+    if from == 0 || (from == node.raft.id && !forwardable.contains(&message.r#type)) {
         return malformed("no sender, or this member itself");
     }
+
     if message.r#type == Some(raftpb::MessageType::MsgSnap as i32) {
-        let sent = message.snapshot.as_mut();
-        let problem = metadata(sent.as_ref().and_then(|one| one.metadata.as_ref())).err();
-        if let Some(problem) = problem {
+        let snapshot = message.snapshot.as_mut();
+        let metadata = snapshot
+            .as_ref()
+            .and_then(|snapshot| snapshot.metadata.as_ref());
+        if let Err(problem) = check_metadata(metadata) {
             return malformed(problem);
         }
         // Raft does not need the data: the state to install was received separately.
-        sent.map(|snapshot| snapshot.data.take());
+        snapshot.map(|snapshot| snapshot.data.take());
     }
+
     let mut message =
         codec::message_in(message).map_err(|problem| Error::Malformed { from, problem })?;
     let numbers = [message.index, message.commit, message.reject_hint];
     if numbers.iter().any(|number| *number > MAX_INDEX) || message.term > MAX_INDEX {
         return malformed("a number out of range");
     }
+
     match message.msg_type {
         T::MsgPropose | T::MsgReadIndex => {
             if message.entries.is_empty() {
@@ -59,12 +65,13 @@ pub(crate) fn check(
         _ if message.term == 0 => return malformed("no term"),
         _ => {}
     }
+
     match message.msg_type {
         T::MsgPropose => check_proposal(node, &message)?,
         T::MsgReadIndex | T::MsgTransferLeader => check_member(node, from)?,
-        T::MsgAppend => append(node, &message)?,
-        T::MsgSnapshot => snapshot(node, &message)?,
-        T::MsgHeartbeat => heartbeat(node, &message)?,
+        T::MsgAppend => check_append(node, &message)?,
+        T::MsgSnapshot => check_snapshot(node, &message)?,
+        T::MsgHeartbeat => check_heartbeat(node, &message)?,
         T::MsgAppendResponse => check_acknowledgement(node, &message)?,
         _ => {}
     }
@@ -90,30 +97,37 @@ fn check_proposal(node: &RawNode<LogStore>, message: &Message) -> Result<(), Err
     }
 }
 
-fn append(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
+fn check_append(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     let from = message.from;
     let malformed = |problem| Err(Error::Malformed { from, problem });
     // An entry beyond the log has term 0 to raft-rs, and would match.
     if (message.index == 0) != (message.log_term == 0) {
         return malformed("an entry without a term, or a term without an entry");
     }
-    let mut before = (message.index, message.log_term);
+
+    let mut previous_index = message.index;
+    let mut previous_term = message.log_term;
     for entry in &message.entries {
-        if entry.index != before.0 + 1 || entry.term < before.1 || entry.term > message.term {
+        if entry.index != previous_index + 1
+            || entry.term < previous_term
+            || entry.term > message.term
+        {
             return malformed("entries that do not follow each other");
         }
-        before = (entry.index, entry.term);
+        (previous_index, previous_term) = (entry.index, entry.term);
     }
+
     let raft = &node.raft;
     if message.term < raft.term || !raft.raft_log.match_term(message.index, message.log_term) {
         // raft rejects it without a panic.
         return Ok(());
     }
+
     let committed = raft.raft_log.committed;
     // Compacted entries cannot be compared, and raft ignores them.
-    let kept = raft.raft_log.first_index() - 1..=committed;
+    let comparable = raft.raft_log.first_index() - 1..=committed;
     let differs = |entry: &&Entry| {
-        kept.contains(&entry.index) && !raft.raft_log.match_term(entry.index, entry.term)
+        comparable.contains(&entry.index) && !raft.raft_log.match_term(entry.index, entry.term)
     };
     match message.entries.iter().find(differs) {
         Some(entry) => Err(Error::Diverged {
@@ -126,7 +140,9 @@ fn append(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
 
 /// Validates the metadata of a snapshot. raft-rs panics on a membership that it cannot build, and on a commit index
 /// without an entry.
-pub(crate) fn metadata(metadata: Option<&raftpb::SnapshotMetadata>) -> Result<(), codec::Problem> {
+pub(crate) fn check_metadata(
+    metadata: Option<&raftpb::SnapshotMetadata>,
+) -> Result<(), codec::Problem> {
     let Some(metadata) = metadata else {
         return Err("a snapshot without metadata");
     };
@@ -137,15 +153,17 @@ pub(crate) fn metadata(metadata: Option<&raftpb::SnapshotMetadata>) -> Result<()
     if index == 0 || term == 0 || index > MAX_INDEX || term > MAX_INDEX {
         return Err("a snapshot whose index or term is out of range");
     }
-    let none = raftpb::ConfState::default();
-    let members = metadata.conf_state.as_ref().unwrap_or(&none);
+
+    let empty = raftpb::ConfState::default();
+    let members = metadata.conf_state.as_ref().unwrap_or(&empty);
     if !members.voters_outgoing.is_empty() || !members.learners_next.is_empty() {
         return Err("a snapshot with a joint membership");
     }
+
     let mut ids: Vec<u64> = members.voters.clone();
     ids.extend(&members.learners);
     ids.sort_unstable();
-    if members.voters.is_empty() || ids[0] == 0 || ids.windows(2).any(|two| two[0] == two[1]) {
+    if members.voters.is_empty() || ids[0] == 0 || ids.windows(2).any(|pair| pair[0] == pair[1]) {
         return Err("a snapshot without voters, or with a member ID that is 0 or listed twice");
     }
     Ok(())
@@ -156,7 +174,7 @@ pub(crate) fn is_member(members: &ConfState, id: u64) -> bool {
     members.voters.contains(&id) || members.learners.contains(&id)
 }
 
-fn snapshot(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
+fn check_snapshot(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     let from = message.from;
     let malformed = |problem| Err(Error::Malformed { from, problem });
     let metadata = message.get_snapshot().get_metadata();
@@ -170,6 +188,7 @@ fn snapshot(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     if message.term < node.raft.term {
         return Ok(());
     }
+
     let log = &node.raft.raft_log;
     let committed = log.committed;
     let diverged = |index| Err(Error::Diverged { from, index });
@@ -186,7 +205,7 @@ fn snapshot(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     }
 }
 
-fn heartbeat(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
+fn check_heartbeat(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     let last_index = node.raft.raft_log.last_index();
     if message.term >= node.raft.term && message.commit > last_index {
         return Err(Error::LogLost {
@@ -200,8 +219,8 @@ fn heartbeat(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
 
 fn check_acknowledgement(node: &RawNode<LogStore>, message: &Message) -> Result<(), Error> {
     let raft = &node.raft;
-    let ours = raft.state == StateRole::Leader && message.term == raft.term;
-    if ours && !message.reject && message.index > raft.raft_log.last_index() {
+    let is_for_this_leader = raft.state == StateRole::Leader && message.term == raft.term;
+    if is_for_this_leader && !message.reject && message.index > raft.raft_log.last_index() {
         return Err(Error::Malformed {
             from: message.from,
             problem: "acknowledges entries that were never sent",

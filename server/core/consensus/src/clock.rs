@@ -44,8 +44,8 @@ impl Clock {
 
     /// Whether a member that has waited for `elapsed` ticks campaigns on the next tick. `alone` means that its own vote
     /// is a majority, so it need not wait.
-    pub(crate) fn is_election_due(&self, elapsed: usize, alone: bool) -> bool {
-        alone || elapsed + 1 >= self.timeout
+    pub(crate) fn is_election_due(&self, elapsed: usize, is_only_voter: bool) -> bool {
+        is_only_voter || elapsed + 1 >= self.timeout
     }
 
     /// Draws the next timeout: at least one election timeout, and less than two.
@@ -65,26 +65,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_are_spread_over_one_to_two_elections_and_repeat_with_the_seed() {
-        let draws = |seed| {
+    fn timeouts_spread_evenly_and_repeat_with_seed() {
+        let draw_timeouts = |seed| {
             let mut clock = Clock::new(10, seed);
-            let mut all = Vec::new();
+            let mut timeouts = Vec::new();
             for _ in 0..200 {
                 clock.draw_timeout();
-                all.push(clock.timeout);
+                timeouts.push(clock.timeout);
             }
-            all
+            timeouts
         };
-        assert_eq!(draws(7), draws(7));
-        assert_ne!(draws(7), draws(8));
-        let all = draws(7);
-        assert!(all.iter().all(|timeout| (10..20).contains(timeout)));
-        assert!((10..20).all(|timeout| all.contains(&timeout)));
+        assert_eq!(draw_timeouts(7), draw_timeouts(7));
+        assert_ne!(draw_timeouts(7), draw_timeouts(8));
+        let timeouts = draw_timeouts(7);
+        assert!(timeouts.iter().all(|timeout| (10..20).contains(timeout)));
+        assert!((10..20).all(|timeout| timeouts.contains(&timeout)));
         assert_eq!(Clock::configured_timeout(10), 19);
     }
 
     #[test]
-    fn a_burst_of_ticks_counts_for_half_an_election() {
+    fn tick_burst_counts_as_half_an_election() {
         let mut clock = Clock::new(10, 1);
         let counted = (0..1000).filter(|_| clock.admit_tick()).count();
         assert_eq!(counted, 5);

@@ -65,11 +65,11 @@ pub(crate) fn change_entry(change: &raftpb::ConfChange) -> Result<eraftpb::Entry
 
 /// The data that raft-rs parses when a change is proposed. It only checks that there is a change.
 fn proposed_change(change: &raftpb::ConfChange) -> Result<Bytes, Problem> {
-    let stands_in = change_in(change)?.unwrap_or_else(|| eraftpb::ConfChange {
+    let placeholder = change_in(change)?.unwrap_or_else(|| eraftpb::ConfChange {
         node_id: change.node_id.unwrap_or_default(),
         ..eraftpb::ConfChange::default()
     });
-    let bytes = stands_in.write_to_bytes();
+    let bytes = placeholder.write_to_bytes();
     Ok(bytes
         .map_err(|_| "a membership change does not encode")?
         .into())
@@ -79,13 +79,13 @@ fn proposed_change(change: &raftpb::ConfChange) -> Result<Bytes, Problem> {
 pub(crate) fn change_in(
     change: &raftpb::ConfChange,
 ) -> Result<Option<eraftpb::ConfChange>, Problem> {
-    use eraftpb::ConfChangeType as Theirs;
-    use raftpb::ConfChangeType as Ours;
-    let kind = match Ours::try_from(change.r#type.unwrap_or_default()) {
-        Ok(Ours::ConfChangeAddNode) => Theirs::AddNode,
-        Ok(Ours::ConfChangeRemoveNode) => Theirs::RemoveNode,
-        Ok(Ours::ConfChangeAddLearnerNode) => Theirs::AddLearnerNode,
-        Ok(Ours::ConfChangeUpdateNode) => return Ok(None),
+    use eraftpb::ConfChangeType as RaftRsType;
+    use raftpb::ConfChangeType as EtcdType;
+    let kind = match EtcdType::try_from(change.r#type.unwrap_or_default()) {
+        Ok(EtcdType::ConfChangeAddNode) => RaftRsType::AddNode,
+        Ok(EtcdType::ConfChangeRemoveNode) => RaftRsType::RemoveNode,
+        Ok(EtcdType::ConfChangeAddLearnerNode) => RaftRsType::AddLearnerNode,
+        Ok(EtcdType::ConfChangeUpdateNode) => return Ok(None),
         Err(_) => return Err("a membership change of unknown kind"),
     };
     Ok(Some(eraftpb::ConfChange {
@@ -131,10 +131,10 @@ pub(crate) fn snapshot_in(snapshot: raftpb::Snapshot) -> Result<eraftpb::Snapsho
         data: snapshot.data.unwrap_or_default(),
         ..eraftpb::Snapshot::default()
     };
-    let inside = translated.mut_metadata();
-    inside.index = metadata.index.unwrap_or_default();
-    inside.term = metadata.term.unwrap_or_default();
-    inside.set_conf_state(members.ok_or("a snapshot with a joint membership")?);
+    let target = translated.mut_metadata();
+    target.index = metadata.index.unwrap_or_default();
+    target.term = metadata.term.unwrap_or_default();
+    target.set_conf_state(members.ok_or("a snapshot with a joint membership")?);
     Ok(translated)
 }
 
@@ -237,24 +237,26 @@ mod tests {
     }
 
     #[test]
-    fn a_membership_entry_keeps_etcds_bytes_and_shows_raft_its_own() {
-        use eraftpb::ConfChangeType as Theirs;
-        let table = [
-            (0, Theirs::AddNode),
-            (1, Theirs::RemoveNode),
-            (2, Theirs::AddNode),
-            (3, Theirs::AddLearnerNode),
+    fn conf_change_entry_keeps_etcds_bytes() {
+        use eraftpb::ConfChangeType as RaftRsType;
+
+        // etcd's number for the type (add, remove, update, add learner), and the type that raft-rs sees.
+        let types = [
+            (0, RaftRsType::AddNode),
+            (1, RaftRsType::RemoveNode),
+            (2, RaftRsType::AddNode),
+            (3, RaftRsType::AddLearnerNode),
         ];
-        for (kind, theirs) in table {
+        for (kind, raft_rs_type) in types {
             // An unusual encoding: the bytes come back as they came, not re-encoded.
             let mut bytes = change(kind).encode_to_vec();
             bytes.extend_from_slice(b"\x08\x4d");
-            let ours = entry(1, &bytes);
-            let inside = entry_in(ours.clone()).unwrap();
+            let etcd_entry = entry(1, &bytes);
+            let translated = entry_in(etcd_entry.clone()).unwrap();
             let mut parsed = eraftpb::ConfChange::default();
-            parsed.merge_from_bytes(&inside.data).unwrap();
-            assert_eq!((parsed.change_type, parsed.node_id), (theirs, 5));
-            assert_eq!(entry_out(inside), ours);
+            parsed.merge_from_bytes(&translated.data).unwrap();
+            assert_eq!((parsed.change_type, parsed.node_id), (raft_rs_type, 5));
+            assert_eq!(entry_out(translated), etcd_entry);
             let proposed = change_entry(&change(kind)).unwrap();
             let sent = entry_out(proposed).data.unwrap();
             assert_eq!(raftpb::ConfChange::decode(sent).unwrap(), change(kind));
@@ -262,24 +264,25 @@ mod tests {
     }
 
     #[test]
-    fn an_update_never_reaches_raft() {
+    fn member_update_never_reaches_raft() {
         assert_eq!(change_in(&change(2)).unwrap(), None);
         assert!(change_in(&change(4)).is_err());
     }
 
     #[test]
-    fn data_is_shared_and_not_copied() {
+    fn entry_data_is_not_copied() {
         let data = Bytes::from(vec![7; 1 << 20]);
-        let ours = raftpb::Entry {
+        let etcd_entry = raftpb::Entry {
             data: Some(data.clone()),
             ..entry(0, b"")
         };
-        let back = entry_out(entry_in(ours).unwrap());
+        let back = entry_out(entry_in(etcd_entry).unwrap());
         assert_eq!(back.data.unwrap().as_ptr(), data.as_ptr());
     }
 
     #[test]
-    fn what_etcd_cannot_apply_is_refused() {
+    fn entries_etcd_cannot_apply_are_refused() {
+        // A ConfChangeV2, an unknown entry type, an undecodable change, and an unknown change type.
         for bad in [
             entry(2, b""),
             entry(7, b""),
@@ -291,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn every_message_of_the_wire_survives_the_way_in_and_out() {
+    fn every_message_type_round_trips() {
         for kind in 0..=18 {
             let message = raftpb::Message {
                 r#type: Some(kind),
@@ -313,14 +316,16 @@ mod tests {
                 vote: None,
                 responses: Vec::new(),
             };
-            let inside = message_in(message.clone()).unwrap();
-            assert_eq!(message_out(inside), message);
-            let of_3_6 = raftpb::Message {
+            let translated = message_in(message.clone()).unwrap();
+            assert_eq!(message_out(translated), message);
+            let from_etcd_3_6 = raftpb::Message {
                 vote: Some(0),
                 ..message.clone()
             };
-            assert_eq!(message_out(message_in(of_3_6).unwrap()), message);
+            assert_eq!(message_out(message_in(from_etcd_3_6).unwrap()), message);
         }
+
+        // Unknown types, and those that never leave a process.
         for kind in [-1, 19, 23, 99] {
             let message = raftpb::Message {
                 r#type: Some(kind),
@@ -331,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_survives_in_the_message_that_carries_one() {
+    fn snapshot_round_trips_only_in_snapshot_message() {
         let message = |kind, snapshot| raftpb::Message {
             r#type: Some(kind),
             from: Some(2),
@@ -351,17 +356,19 @@ mod tests {
                 term: Some(4),
             }),
         };
-        let inside = message_in(message(7, Some(snapshot.clone()))).unwrap();
-        assert_eq!(message_out(inside).snapshot, Some(snapshot.clone()));
+
+        // Type 7 is MsgSnap, and type 3 is MsgApp.
+        let translated = message_in(message(7, Some(snapshot.clone()))).unwrap();
+        assert_eq!(message_out(translated).snapshot, Some(snapshot.clone()));
         // Older etcds put an empty one into every message.
         for stray in [raftpb::Snapshot::default(), snapshot] {
-            let inside = message_in(message(3, Some(stray))).unwrap();
-            assert_eq!(message_out(inside).snapshot, None);
+            let translated = message_in(message(3, Some(stray))).unwrap();
+            assert_eq!(message_out(translated).snapshot, None);
         }
     }
 
     #[test]
-    fn states_survive_and_joint_ones_are_refused() {
+    fn states_round_trip_unless_joint() {
         let hard = raftpb::HardState {
             term: Some(4),
             vote: Some(0),

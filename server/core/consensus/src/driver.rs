@@ -18,7 +18,7 @@ use crate::{
     logger,
     membership::Removed,
     reads::Reads,
-    snapshots::{Installs, Requests},
+    snapshots::{Installs, SnapshotRequests},
     store::LogStore,
 };
 
@@ -38,15 +38,15 @@ pub struct Driver {
     pub(crate) reads: Reads,
     pub(crate) inflight: Inflight,
     pub(crate) installs: Installs,
-    pub(crate) requests: Requests,
+    pub(crate) snapshot_requests: SnapshotRequests,
     pub(crate) stalled: bool,
     /// What raft last reported, to notice a change.
     pub(crate) reported: (SoftState, HardState),
-    pub(crate) announced: bool,
+    pub(crate) has_reported: bool,
     /// A hard state in which only the commit index changed. It is written with the next append, or on a tick.
-    pub(crate) unwritten: Option<HardState>,
+    pub(crate) unwritten_hard_state: Option<HardState>,
     /// A tick has passed since the last poll.
-    pub(crate) ticked: bool,
+    pub(crate) has_ticked: bool,
     pub(crate) last_number: u64,
     pub(crate) handed_out: u64,
     pub(crate) unapplied: VecDeque<(u64, usize)>,
@@ -79,15 +79,17 @@ impl Driver {
             max_uncommitted_size: i64::MAX.unsigned_abs(),
             max_committed_size_per_ready: config.max_committed_bytes_per_output,
         };
-        let refused = |cause: RaftError| Error::Boot(cause.to_string());
-        raft_config.validate().map_err(refused)?;
+        let boot_error = |cause: RaftError| Error::Boot(cause.to_string());
+        raft_config.validate().map_err(boot_error)?;
+
         let store = LogStore::new(
             boot,
             config.cache_bytes,
             config.max_committed_bytes_per_output,
         )?;
         let durable_term = store.boot_state().term;
-        let node = RawNode::new(&raft_config, store, &logger::logger()).map_err(refused)?;
+        let node = RawNode::new(&raft_config, store, &logger::logger()).map_err(boot_error)?;
+
         let reported = (soft_state(&node), node.raft.hard_state());
         logger::log_members(&codec::conf_state_out(
             &node.raft.prs().conf().to_conf_state(),
@@ -101,12 +103,12 @@ impl Driver {
             reads: Reads::default(),
             inflight: Inflight::default(),
             installs: Installs::default(),
-            requests: Requests::default(),
+            snapshot_requests: SnapshotRequests::default(),
             stalled: false,
             reported,
-            announced: false,
-            unwritten: None,
-            ticked: false,
+            has_reported: false,
+            unwritten_hard_state: None,
+            has_ticked: false,
             last_number: 0,
             handed_out: applied,
             unapplied: VecDeque::new(),
@@ -127,27 +129,31 @@ impl Driver {
         if self.stalled || !self.clock.admit_tick() {
             return;
         }
-        self.ticked = true;
+
+        self.has_ticked = true;
         self.release_entries();
-        let outstays = self.removed.oneself && !self.is_one_of_two();
+        let must_step_aside = self.removed.is_self && !self.is_one_of_two();
+
         if self.node.raft.state == StateRole::Leader {
-            self.removed.led += usize::from(outstays);
-            if self.removed.led > self.config.election_ticks {
+            self.removed.ticks_as_leader += usize::from(must_step_aside);
+            if self.removed.ticks_as_leader > self.config.election_ticks {
                 let term = self.node.raft.term;
                 return self.node.raft.become_follower(term, raft::INVALID_ID);
             }
-            self.requests.tick(self.config.election_ticks);
+            self.snapshot_requests.tick(self.config.election_ticks);
             self.node.tick();
             return;
         }
-        if outstays {
+
+        if must_step_aside {
             // It votes as soon as the leader is lost, but does not campaign.
             self.node.raft.election_elapsed += 1;
             return;
         }
+
         let elapsed = self.node.raft.election_elapsed;
-        let alone = self.is_alone();
-        if self.node.raft.promotable() && self.clock.is_election_due(elapsed, alone) {
+        let is_only_voter = self.is_only_voter();
+        if self.node.raft.promotable() && self.clock.is_election_due(elapsed, is_only_voter) {
             if !self.may_campaign() {
                 return;
             }
@@ -162,9 +168,12 @@ impl Driver {
     /// Frees the cached entries that are applied, and on a leader also replicated to every member.
     fn release_entries(&mut self) {
         let raft = &self.node.raft;
-        let leads = raft.state == StateRole::Leader;
-        let peers = raft.prs().iter().filter(|_| leads);
-        let matched = peers.map(|(_, progress)| progress.matched);
+        let is_leader = raft.state == StateRole::Leader;
+        let matched = raft
+            .prs()
+            .iter()
+            .filter(|_| is_leader)
+            .map(|(_, progress)| progress.matched);
         let unneeded = matched.fold(raft.raft_log.applied, u64::min);
         self.node.mut_store().release(unneeded);
     }
@@ -177,7 +186,7 @@ impl Driver {
     }
 
     /// Whether this member's vote alone is a majority.
-    fn is_alone(&self) -> bool {
+    fn is_only_voter(&self) -> bool {
         self.node.raft.promotable() && self.node.raft.prs().is_singleton()
     }
 
@@ -189,12 +198,18 @@ impl Driver {
             return false;
         }
         let log = &self.node.raft.raft_log;
-        let unstable = log.unstable_entries().iter();
-        let mut in_memory = unstable.take_while(|entry| entry.index <= log.committed);
-        let pending = log.store().may_change(log.applied, log.committed)
-            || in_memory.any(|entry| entry.entry_type != raft::eraftpb::EntryType::EntryNormal);
-        let durable = self.inflight.is_empty() && self.node.raft.msgs.is_empty();
-        !pending && (!self.is_alone() || (durable && log.persisted == log.last_index()))
+        let mut committed_in_memory = log
+            .unstable_entries()
+            .iter()
+            .take_while(|entry| entry.index <= log.committed);
+        let has_pending_change = log
+            .store()
+            .may_change_membership(log.applied, log.committed)
+            || committed_in_memory
+                .any(|entry| entry.entry_type != raft::eraftpb::EntryType::EntryNormal);
+        let is_idle = self.inflight.is_empty() && self.node.raft.msgs.is_empty();
+        !has_pending_change
+            && (!self.is_only_voter() || (is_idle && log.persisted == log.last_index()))
     }
 
     /// Whether a log write has been pending for so long that this member has stopped participating.
@@ -203,7 +218,7 @@ impl Driver {
     }
 
     pub(crate) fn check_usable(&self) -> Result<(), Error> {
-        if self.removed.oneself {
+        if self.removed.is_self {
             return Err(Error::Removed);
         }
         if self.stalled {
@@ -226,22 +241,24 @@ impl Driver {
         if entries.iter().any(Bytes::is_empty) {
             return Err(self.malformed_input("an empty proposal"));
         }
-        let leads = self.node.raft.state == StateRole::Leader;
-        let (mut message, mut bytes) = (Vec::with_capacity(entries.len()), 0);
+
+        let is_leader = self.node.raft.state == StateRole::Leader;
+        let mut batch = Vec::with_capacity(entries.len());
+        let mut bytes = 0;
         for data in entries {
             // Heartbeat responses use the same connection, and must not wait long behind proposals. If raft accepts the
             // first message it accepts the next: nothing happens in between.
-            if !leads && bytes > 0 && bytes + data.len() as u64 > self.config.max_size_per_msg {
-                self.propose_entries(std::mem::take(&mut message))?;
+            if !is_leader && bytes > 0 && bytes + data.len() as u64 > self.config.max_size_per_msg {
+                self.propose_entries(std::mem::take(&mut batch))?;
                 bytes = 0;
             }
             bytes += data.len() as u64;
-            message.push(Entry {
+            batch.push(Entry {
                 data,
                 ..Entry::default()
             });
         }
-        self.propose_entries(message)
+        self.propose_entries(batch)
     }
 
     /// Proposes entries that this member decided on by its own clock, as the leader of `term`. They are never
@@ -284,6 +301,7 @@ impl Driver {
             // raft would log each attempt, and the caller retries on each tick.
             return Err(Error::NoLeader);
         }
+
         let uncommitted = raft.uncommitted_size() as u64;
         if raft.state == StateRole::Leader && uncommitted > 0 {
             let bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
@@ -291,6 +309,7 @@ impl Driver {
                 return Err(Error::Overloaded);
             }
         }
+
         let message = Message {
             msg_type: MessageType::MsgPropose,
             from: self.node.raft.id,
@@ -298,8 +317,7 @@ impl Driver {
             ..Message::default()
         };
         // Not through the node's own `step`: that one is for messages from others.
-        let result = self.node.raft.step(message);
-        result.map_err(|_| self.drop_reason())
+        self.node.raft.step(message).map_err(|_| self.drop_reason())
     }
 
     /// Whether raft drops requests because there is no leader.
@@ -329,7 +347,7 @@ impl Driver {
     /// # Errors
     /// [`Error::Removed`].
     pub fn read_index(&mut self, ctx: u64) -> Result<(), Error> {
-        if self.removed.oneself {
+        if self.removed.is_self {
             return Err(Error::Removed);
         }
         self.reads.hold_own(ctx);
@@ -342,8 +360,8 @@ impl Driver {
     pub fn reads_alone(&self) -> bool {
         let raft = &self.node.raft;
         raft.state == StateRole::Leader
-            && !self.removed.oneself
-            && self.is_alone()
+            && !self.removed.is_self
+            && self.is_only_voter()
             && raft.commit_to_current_term()
     }
 
@@ -364,10 +382,12 @@ impl Driver {
         if self.removed.peers.contains(&from) {
             return Err(Error::RemovedPeer(from));
         }
+
         let message = boundary::check(&self.node, message)?;
         if !self.removed.accepts_message(message.msg_type) {
             return Err(Error::Removed);
         }
+
         match message.msg_type {
             MessageType::MsgReadIndex => {
                 self.reads.hold_forwarded(message);
@@ -392,6 +412,7 @@ impl Driver {
             MessageType::MsgRequestVoteResponse if !self.is_durable() => return Ok(()),
             _ => {}
         }
+
         self.node.step(message).map_err(|cause| match cause {
             RaftError::StepPeerNotFound => Error::UnknownPeer(from),
             _ => self.drop_reason(),
@@ -464,20 +485,22 @@ impl Driver {
         request: FetchRequest,
         entries: Vec<raftpb::Entry>,
     ) -> Result<(), Error> {
-        let answered = self
+        let pending = self
             .node
             .store()
             .fetches
             .borrow_mut()
             .take_request(request.id);
-        let Some(purpose) = answered else {
+        let Some(purpose) = pending else {
             return Ok(());
         };
+
         let checked = self.check_fetched(request.lo, entries);
         match purpose {
             Purpose::Apply => {
-                let entries = checked.filter(|entries| !entries.is_empty());
-                let entries = entries.ok_or(Error::LogChanged(request.lo))?;
+                let entries = checked
+                    .filter(|entries| !entries.is_empty())
+                    .ok_or(Error::LogChanged(request.lo))?;
                 self.node.store().fetches.borrow_mut().to_apply = entries;
             }
             Purpose::Send(contexts) => {
@@ -499,10 +522,10 @@ impl Driver {
     fn check_fetched(&self, lo: u64, entries: Vec<raftpb::Entry>) -> Option<Vec<Entry>> {
         let entries: Result<Vec<_>, _> = entries.into_iter().map(codec::entry_in).collect();
         let entries = entries.ok()?;
-        let fits = |(index, entry): (u64, &Entry)| {
+        let is_as_written = |(index, entry): (u64, &Entry)| {
             entry.index == index && self.node.store().has_entry(entry)
         };
-        (lo..).zip(&entries).all(fits).then_some(entries)
+        (lo..).zip(&entries).all(is_as_written).then_some(entries)
     }
 
     /// Reports that the log no longer has entries before `first_index`. Unapplied entries must not be dropped. A
@@ -541,14 +564,14 @@ impl Driver {
     pub fn status(&self) -> Status {
         let raft = &self.node.raft;
         let soft = self.soft_state();
-        let leads = soft.role == Role::Leader;
+        let is_leader = soft.role == Role::Leader;
         let mut peers: Vec<_> = raft.prs().iter().collect();
         peers.sort_unstable_by_key(|(id, _)| **id);
         let peers = peers.into_iter().map(|(&id, progress)| PeerStatus {
             id,
-            matched: if leads { progress.matched } else { 0 },
+            matched: if is_leader { progress.matched } else { 0 },
             is_learner: raft.prs().conf().learners().contains(&id),
-            recent_active: leads && (id == raft.id || progress.recent_active),
+            recent_active: is_leader && (id == raft.id || progress.recent_active),
         });
         Status {
             id: raft.id,
@@ -561,7 +584,7 @@ impl Driver {
             persisted: raft.raft_log.persisted,
             transferee: raft.lead_transferee.unwrap_or_default(),
             stalled: self.stalled,
-            removed: self.removed.oneself,
+            removed: self.removed.is_self,
             peers: peers.collect(),
         }
     }
@@ -569,7 +592,7 @@ impl Driver {
     /// The leader and role that the caller sees. A removed member reports itself as a follower without a leader.
     pub(crate) fn soft_state(&self) -> SoftState {
         let soft = soft_state(&self.node);
-        if self.removed.oneself {
+        if self.removed.is_self {
             SoftState {
                 leader: 0,
                 role: Role::Follower,

@@ -43,7 +43,7 @@ pub enum Error {
     Installing,
     /// A snapshot for a member was not sent.
     #[error("raft: a snapshot for member {to:x} was not sent: {problem}")]
-    SnapshotUnfit {
+    SnapshotNotSent {
         /// The recipient.
         to: u64,
         /// Why not.

@@ -38,7 +38,11 @@ pub(crate) struct Fetches {
 
 impl Fetches {
     /// raft needs `lo..hi` for a follower.
-    pub(crate) fn for_follower(&mut self, request: FetchRequest, context: GetEntriesContext) {
+    pub(crate) fn request_for_follower(
+        &mut self,
+        request: FetchRequest,
+        context: GetEntriesContext,
+    ) {
         for pending in &mut self.pending {
             if let Purpose::Send(waiting) = &mut pending.purpose
                 && pending.request.lo == request.lo
@@ -54,15 +58,16 @@ impl Fetches {
         }
     }
 
-    pub(crate) fn for_apply(&mut self, request: FetchRequest) {
-        if !self.awaits_apply() {
+    pub(crate) fn request_for_apply(&mut self, request: FetchRequest) {
+        if !self.is_fetching_for_apply() {
             self.add_request(request, Purpose::Apply);
         }
     }
 
-    pub(crate) fn awaits_apply(&self) -> bool {
-        let mut all = self.pending.iter();
-        all.any(|pending| matches!(pending.purpose, Purpose::Apply))
+    pub(crate) fn is_fetching_for_apply(&self) -> bool {
+        self.pending
+            .iter()
+            .any(|pending| matches!(pending.purpose, Purpose::Apply))
     }
 
     fn add_request(&mut self, request: FetchRequest, purpose: Purpose) {
@@ -89,7 +94,10 @@ impl Fetches {
 
     /// Removes the request `id` and returns its purpose.
     pub(crate) fn take_request(&mut self, id: u64) -> Option<Purpose> {
-        let found = self.pending.iter().position(|one| one.request.id == id)?;
-        Some(self.pending.swap_remove(found).purpose)
+        let position = self
+            .pending
+            .iter()
+            .position(|pending| pending.request.id == id)?;
+        Some(self.pending.swap_remove(position).purpose)
     }
 }

@@ -73,12 +73,13 @@ impl Inflight {
 
     /// How many of the durable writes may be reported to raft. A durable snapshot releases the writes before it.
     fn count_releasable(&self, replaced_from: u64) -> usize {
-        let (mut count, mut held) = (0, false);
+        let mut count = 0;
+        let mut is_held = false;
         for (write, position) in self.writes.range(..self.durable).zip(1..) {
-            let stands = write.range.is_none_or(|(_, last)| last < replaced_from);
+            let survives = write.range.is_none_or(|(_, last)| last < replaced_from);
             let is_snapshot = write.range.is_some_and(|(first, _)| first == 0);
-            held = !stands || (held && !is_snapshot);
-            if !held {
+            is_held = !survives || (is_held && !is_snapshot);
+            if !is_held {
                 count = position;
             }
         }
@@ -90,17 +91,18 @@ impl Inflight {
 mod tests {
     use super::*;
 
+    /// Each write is its number, and the first and last index of its entries.
     fn inflight(writes: &[(u64, Option<(u64, u64)>)]) -> Inflight {
-        let mut all = Inflight::default();
+        let mut pending = Inflight::default();
         for &(number, range) in writes {
-            all.push(Write {
+            pending.push(Write {
                 number,
                 range,
                 term: Some(number * 10),
                 bytes: 1,
             });
         }
-        all
+        pending
     }
 
     fn finished(number: Option<u64>, term: Option<u64>) -> FinishedWrites {
@@ -108,33 +110,33 @@ mod tests {
     }
 
     #[test]
-    fn a_number_stands_for_all_before_it() {
-        let mut all = inflight(&[(1, Some((1, 3))), (2, None), (5, Some((4, 4)))]);
-        assert_eq!(all.finish(0), finished(None, None));
-        assert_eq!(all.finish(3), finished(Some(2), Some(20)));
-        assert_eq!(all.bytes(), 1);
-        assert_eq!(all.finish(9), finished(Some(5), Some(50)));
-        assert!(all.is_empty());
-        assert_eq!(all.finish(9), finished(None, None));
+    fn finishing_a_write_finishes_earlier_ones() {
+        let mut pending = inflight(&[(1, Some((1, 3))), (2, None), (5, Some((4, 4)))]);
+        assert_eq!(pending.finish(0), finished(None, None));
+        assert_eq!(pending.finish(3), finished(Some(2), Some(20)));
+        assert_eq!(pending.bytes(), 1);
+        assert_eq!(pending.finish(9), finished(Some(5), Some(50)));
+        assert!(pending.is_empty());
+        assert_eq!(pending.finish(9), finished(None, None));
     }
 
     #[test]
-    fn what_a_snapshot_replaces_waits_for_it() {
-        let mut all = inflight(&[(1, Some((8, 15))), (2, Some((0, 10))), (3, Some((11, 15)))]);
-        assert_eq!(all.finish(1), finished(None, Some(10)));
-        assert_eq!(all.finish(2), finished(Some(2), Some(20)));
-        assert_eq!(all.finish(3), finished(Some(3), Some(30)));
-        let mut all = inflight(&[(1, Some((0, 10))), (2, Some((0, 20)))]);
-        assert_eq!(all.finish(1), finished(None, Some(10)));
-        assert_eq!(all.finish(2), finished(Some(2), Some(20)));
+    fn writes_replaced_by_snapshot_wait_for_it() {
+        let mut pending = inflight(&[(1, Some((8, 15))), (2, Some((0, 10))), (3, Some((11, 15)))]);
+        assert_eq!(pending.finish(1), finished(None, Some(10)));
+        assert_eq!(pending.finish(2), finished(Some(2), Some(20)));
+        assert_eq!(pending.finish(3), finished(Some(3), Some(30)));
+        let mut pending = inflight(&[(1, Some((0, 10))), (2, Some((0, 20)))]);
+        assert_eq!(pending.finish(1), finished(None, Some(10)));
+        assert_eq!(pending.finish(2), finished(Some(2), Some(20)));
     }
 
     #[test]
-    fn a_replaced_write_waits_for_the_one_that_replaces_it() {
-        let mut all = inflight(&[(1, Some((5, 6))), (2, Some((5, 5))), (3, Some((5, 6)))]);
-        assert_eq!(all.finish(1), finished(None, Some(10)));
-        assert_eq!(all.finish(2), finished(None, Some(20)));
-        assert_eq!(all.finish(3), finished(Some(3), Some(30)));
-        assert!(all.is_empty());
+    fn replaced_write_waits_for_its_replacement() {
+        let mut pending = inflight(&[(1, Some((5, 6))), (2, Some((5, 5))), (3, Some((5, 6)))]);
+        assert_eq!(pending.finish(1), finished(None, Some(10)));
+        assert_eq!(pending.finish(2), finished(None, Some(20)));
+        assert_eq!(pending.finish(3), finished(Some(3), Some(30)));
+        assert!(pending.is_empty());
     }
 }

@@ -51,7 +51,8 @@ pub(crate) fn log_members(members: &ConfState) {
         let ids: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();
         ids.join(" ")
     };
-    let (voters, learners) = (list(&members.voters), list(&members.learners));
+    let voters = list(&members.voters);
+    let learners = list(&members.learners);
     if learners.is_empty() {
         tracing::info!(target: "raft", "switched to configuration voters=({voters})")
     } else {
@@ -64,21 +65,21 @@ pub(crate) fn log_members(members: &ConfState) {
 
 /// Writes the member IDs in a text as hexadecimal numbers.
 fn with_hex_ids(text: &str) -> String {
-    let mut written = String::with_capacity(text.len());
+    let mut converted = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(begin) = rest.find(|c: char| c.is_ascii_alphanumeric()) {
-        let (between, from) = rest.split_at(begin);
+        let (separator, from) = rest.split_at(begin);
         let end = from.find(|c: char| !c.is_ascii_alphanumeric());
-        let (word, behind) = from.split_at(end.unwrap_or(from.len()));
-        written += between;
+        let (word, after) = from.split_at(end.unwrap_or(from.len()));
+        converted += separator;
         match word.parse::<u64>() {
             // Formatting into a string cannot fail.
-            Ok(id) if id >= SMALLEST_ID => drop(write!(written, "{id:x}")),
-            _ => written += word,
+            Ok(id) if id >= SMALLEST_ID => drop(write!(converted, "{id:x}")),
+            _ => converted += word,
         }
-        rest = behind;
+        rest = after;
     }
-    written + rest
+    converted + rest
 }
 
 struct Text(String);
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn member_ids_are_hexadecimal_and_other_numbers_stay() {
+    fn only_member_ids_become_hexadecimal() {
         for (text, expected) in [
             (
                 "received votes response, from: 10276657743932975437, term: 12, approvals: 2",

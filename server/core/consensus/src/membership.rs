@@ -11,9 +11,9 @@ use crate::{Driver, Error, codec, logger};
 #[derive(Debug, Default)]
 pub(crate) struct Removed {
     pub(crate) peers: BTreeSet<u64>,
-    pub(crate) oneself: bool,
+    pub(crate) is_self: bool,
     /// Ticks for which this member has been the leader since its own removal.
-    pub(crate) led: usize,
+    pub(crate) ticks_as_leader: usize,
 }
 
 impl Removed {
@@ -21,7 +21,7 @@ impl Removed {
     /// or report commits, but no requests.
     pub(crate) fn accepts_message(&self, kind: MessageType) -> bool {
         use MessageType as T;
-        let asks = matches!(
+        let is_request = matches!(
             kind,
             T::MsgPropose
                 | T::MsgReadIndex
@@ -29,7 +29,7 @@ impl Removed {
                 | T::MsgTimeoutNow
                 | T::MsgSnapshot
         );
-        !(self.oneself && asks)
+        !(self.is_self && is_request)
     }
 }
 
@@ -46,35 +46,39 @@ impl Driver {
     /// # Errors
     /// [`Error::ConfChange`], fatal: the change is committed but cannot be applied.
     pub fn apply_conf_change(&mut self, change: &ConfChange) -> Result<ConfState, Error> {
-        let impossible = |problem: String| Error::ConfChange(problem);
-        let translated = codec::change_in(change).map_err(|problem| impossible(problem.into()))?;
+        let fatal = |problem: String| Error::ConfChange(problem);
+        let translated = codec::change_in(change).map_err(|problem| fatal(problem.into()))?;
         let node_id = change.node_id.unwrap_or_default();
         let Some(translated) = translated.filter(|change| change.node_id != 0) else {
             return Ok(self.conf_state());
         };
-        let removes = change.r#type == Some(ConfChangeType::ConfChangeRemoveNode as i32);
+
+        let is_removal = change.r#type == Some(ConfChangeType::ConfChangeRemoveNode as i32);
         if let Some(state) = self.installs.record_change(&translated) {
-            if removes && self.node.raft.prs().get(node_id).is_none() {
+            if is_removal && self.node.raft.prs().get(node_id).is_none() {
                 self.removed.peers.insert(node_id);
             }
             return Ok(state);
         }
+
         let was_member = self.node.raft.prs().get(self.node.raft.id).is_some();
-        if removes && node_id == self.node.raft.id && was_member {
+        if is_removal && node_id == self.node.raft.id && was_member {
             // Raft keeps the old membership here. Every majority of the old members overlaps every majority of the
             // remaining ones, so both agree on what is committed.
-            self.removed.oneself = true;
+            self.removed.is_self = true;
             return Ok(self.conf_state());
         }
-        if removes {
+
+        if is_removal {
             self.removed.peers.insert(node_id)
         } else {
             self.removed.peers.remove(&node_id)
         };
-        let applied = self.node.apply_conf_change(&translated);
-        applied.map_err(|cause| impossible(cause.to_string()))?;
+        self.node
+            .apply_conf_change(&translated)
+            .map_err(|cause| fatal(cause.to_string()))?;
         logger::log_members(&self.conf_state());
-        if removes && node_id == self.node.raft.leader_id {
+        if is_removal && node_id == self.node.raft.leader_id {
             self.forget_leader();
         }
         Ok(self.conf_state())
@@ -83,11 +87,11 @@ impl Driver {
     /// The membership at the applied index. This is also the result of a change that apply rejected, which
     /// [`Driver::report_applied`] marks as applied for raft.
     pub fn conf_state(&self) -> ConfState {
-        if let Some(behind) = self.installs.old_membership() {
-            return behind.clone();
+        if let Some(old) = self.installs.old_membership() {
+            return old.clone();
         }
         let mut state = codec::conf_state_out(&self.node.raft.prs().conf().to_conf_state());
-        if self.removed.oneself {
+        if self.removed.is_self {
             let id = self.node.raft.id;
             state.voters.retain(|voter| *voter != id);
             state.learners.retain(|learner| *learner != id);

@@ -12,7 +12,7 @@ use crate::{
     Append, Driver, Output, ReadReady, codec,
     inflight::Write,
     reads,
-    store::{Gate, entry_bytes},
+    store::{ReadPurpose, entry_bytes},
 };
 
 impl Driver {
@@ -22,16 +22,18 @@ impl Driver {
         if self.stalled {
             return None;
         }
+
         self.reads.release(&mut self.node);
         let mut output = Output {
             install: self.hand_out_install(),
             ..Output::default()
         };
         let soft = self.soft_state();
-        if !self.announced || soft != self.reported.0 {
+        if !self.has_reported || soft != self.reported.0 {
             output.soft = Some(soft);
-            self.announced = true;
+            self.has_reported = true;
         }
+
         if self.has_ready() {
             self.take_ready(&mut output);
         }
@@ -49,12 +51,12 @@ impl Driver {
     }
 
     fn needs_snapshot(&mut self) -> Vec<u64> {
-        let wanted = self.node.store().take_needs_snapshot();
-        if self.node.raft.state != StateRole::Leader || self.removed.oneself {
-            self.requests.clear();
+        let lagging = self.node.store().take_needs_snapshot();
+        if self.node.raft.state != StateRole::Leader || self.removed.is_self {
+            self.snapshot_requests.clear();
             return Vec::new();
         }
-        self.requests.name(wanted)
+        self.snapshot_requests.register(lagging)
     }
 
     /// raft's `has_ready`, ignoring committed entries that cannot be handed out now.
@@ -66,26 +68,30 @@ impl Driver {
             || raft.snap().is_some()
             || self.soft_state() != self.reported.0
             || raft.hard_state() != self.reported.1
-            || (self.takes_entries() && raft.raft_log.has_next_entries_since(self.handed_out))
+            || (self.can_hand_out_entries()
+                && raft.raft_log.has_next_entries_since(self.handed_out))
     }
 
     /// Whether more entries may be handed out for apply.
-    fn takes_entries(&self) -> bool {
+    fn can_hand_out_entries(&self) -> bool {
         let fetches = self.node.store().fetches.borrow();
         self.unapplied_bytes < self.config.max_unapplied_bytes
-            && !fetches.awaits_apply()
-            && !self.removed.oneself
+            && !fetches.is_fetching_for_apply()
+            && !self.removed.is_self
     }
 
     fn take_ready(&mut self, output: &mut Output) {
-        let gate = if self.takes_entries() {
-            Gate::Open
+        let read_purpose = if self.can_hand_out_entries() {
+            ReadPurpose::Apply
         } else {
-            Gate::Shut
+            ReadPurpose::ApplyPaused
         };
-        self.node.store().gate.set(gate);
+        self.node.store().read_purpose.set(read_purpose);
         let mut ready = self.node.ready();
-        self.node.store().gate.set(Gate::Scan);
+        self.node
+            .store()
+            .read_purpose
+            .set(ReadPurpose::ConfChangeScan);
 
         let number = ready.number();
         let hard_state = ready.hs().cloned();
@@ -105,9 +111,10 @@ impl Driver {
             // the term, for different entries than its learners received.
             then_send.append(&mut send);
         }
-        self.unwritten = hard_state.or(self.unwritten.take());
-        let waits = !self.inflight.is_empty() && then_send.iter().any(is_promise);
-        if must_sync || waits {
+
+        self.unwritten_hard_state = hard_state.or(self.unwritten_hard_state.take());
+        let has_waiting_promise = !self.inflight.is_empty() && then_send.iter().any(is_promise);
+        if must_sync || has_waiting_promise {
             let (promises, rest): (Vec<_>, Vec<_>) = then_send.into_iter().partition(is_promise);
             send.extend(rest);
             let append = Append {
@@ -147,7 +154,8 @@ impl Driver {
         metadata: &SnapshotMetadata,
         number: u64,
     ) -> Option<raftpb::SnapshotMetadata> {
-        let (index, term) = (metadata.index, metadata.term);
+        let index = metadata.index;
+        let term = metadata.term;
         if index == 0 {
             return None;
         }
@@ -157,10 +165,10 @@ impl Driver {
     }
 
     fn write(&mut self, append: Append, bytes: usize) -> Append {
-        let hard_state = self.unwritten.take();
+        let hard_state = self.unwritten_hard_state.take();
         self.inflight.push(Write {
             number: append.number,
-            range: range(&append),
+            range: replaced_range(&append),
             term: hard_state.as_ref().map(|state| state.term),
             bytes,
         });
@@ -172,10 +180,11 @@ impl Driver {
 
     /// Writes a commit index that no append has carried, at most once a tick.
     fn write_commit(&mut self, output: &mut Output) {
-        if !mem::take(&mut self.ticked) || !self.inflight.is_empty() || output.append.is_some() {
+        if !mem::take(&mut self.has_ticked) || !self.inflight.is_empty() || output.append.is_some()
+        {
             return;
         }
-        output.append = self.unwritten.take().map(|state| Append {
+        output.append = self.unwritten_hard_state.take().map(|state| Append {
             number: self.last_number,
             hard_state: Some(codec::hard_state_out(&state)),
             ..Append::default()
@@ -184,14 +193,17 @@ impl Driver {
 }
 
 /// The range of indices that a write replaces and holds. A snapshot replaces all entries.
-fn range(append: &Append) -> Option<(u64, u64)> {
+fn replaced_range(append: &Append) -> Option<(u64, u64)> {
     let index = |entry: &raftpb::Entry| entry.index.unwrap_or_default();
-    let ends = append.entries.first().zip(append.entries.last());
-    let ends = ends.map(|(first, last)| (index(first), index(last)));
+    let ends = append
+        .entries
+        .first()
+        .zip(append.entries.last())
+        .map(|(first, last)| (index(first), index(last)));
     match &append.snapshot {
         Some(snapshot) => {
-            let own = snapshot.index.unwrap_or_default();
-            Some((0, ends.map_or(own, |(_, last)| last)))
+            let snapshot_index = snapshot.index.unwrap_or_default();
+            Some((0, ends.map_or(snapshot_index, |(_, last)| last)))
         }
         None => ends,
     }

@@ -23,7 +23,7 @@ enum HeldRead {
 pub(crate) struct Reads {
     held: VecDeque<HeldRead>,
     /// The number of read requests that this member has made so far.
-    asked: u64,
+    request_count: u64,
 }
 
 impl Reads {
@@ -51,11 +51,11 @@ impl Reads {
         if self.held.is_empty() {
             return;
         }
-        let leads = node.raft.state == StateRole::Leader;
-        if !leads {
+        let is_leader = node.raft.state == StateRole::Leader;
+        if !is_leader {
             self.held.retain(|read| matches!(read, HeldRead::Own(_)));
         }
-        let ready = if leads {
+        let ready = if is_leader {
             node.raft.commit_to_current_term()
         } else {
             node.raft.leader_id != 0
@@ -63,8 +63,8 @@ impl Reads {
         while ready && node.raft.pending_read_count() < MAX_READS {
             match self.held.pop_front() {
                 Some(HeldRead::Own(ctx)) => {
-                    self.asked += 1;
-                    node.read_index([ctx.to_be_bytes(), self.asked.to_be_bytes()].concat());
+                    self.request_count += 1;
+                    node.read_index([ctx.to_be_bytes(), self.request_count.to_be_bytes()].concat());
                 }
                 // raft always returns Ok for a read.
                 Some(HeldRead::Forwarded(message)) => drop(node.step(*message)),
@@ -76,6 +76,6 @@ impl Reads {
 
 /// Extracts the caller's `ctx` from a context that this driver created. The request's number follows it.
 pub(crate) fn parse_context(bytes: &[u8]) -> Option<u64> {
-    let (ctx, asked) = bytes.split_first_chunk()?;
-    (asked.len() == size_of::<u64>()).then_some(u64::from_be_bytes(*ctx))
+    let (ctx, request_number) = bytes.split_first_chunk()?;
+    (request_number.len() == size_of::<u64>()).then_some(u64::from_be_bytes(*ctx))
 }

@@ -37,14 +37,14 @@ pub(crate) struct Installs {
     handed_out: VecDeque<SnapshotMetadata>,
     /// The state machine's membership, while raft has that of a snapshot that is not yet installed. Changes that were
     /// handed out before the snapshot are applied here and not in raft, whose membership already includes them.
-    behind: Option<ConfState>,
+    applied_members: Option<ConfState>,
 }
 
 impl Installs {
     /// Records that raft accepted a snapshot, which replaces one that is waiting. `before` is the state machine's
     /// membership.
     fn record_accepted(&mut self, metadata: SnapshotMetadata, before: ConfState) {
-        self.behind.get_or_insert(before);
+        self.applied_members.get_or_insert(before);
         self.waiting = Some(AcceptedSnapshot {
             metadata,
             number: None,
@@ -77,10 +77,13 @@ impl Installs {
         while let Some(install) = self.handed_out.front()
             && install.index.unwrap_or_default() <= index
         {
-            self.behind = self.handed_out.pop_front().and_then(|one| one.conf_state);
+            self.applied_members = self
+                .handed_out
+                .pop_front()
+                .and_then(|install| install.conf_state);
         }
         if !self.is_pending() {
-            self.behind = None;
+            self.applied_members = None;
         }
     }
 
@@ -90,18 +93,18 @@ impl Installs {
     }
 
     pub(crate) fn old_membership(&self) -> Option<&ConfState> {
-        self.behind.as_ref()
+        self.applied_members.as_ref()
     }
 
     /// Records a change that was handed out before the snapshot. Returns `None` when there is no snapshot, and the
     /// change must go to raft.
     pub(crate) fn record_change(&mut self, change: &eraftpb::ConfChange) -> Option<ConfState> {
-        let members = self.behind.as_mut()?;
+        let members = self.applied_members.as_mut()?;
         let id = change.node_id;
-        let learns = members.learners.contains(&id);
+        let is_learner = members.learners.contains(&id);
         let kind = change.get_change_type();
         // As raft does it: a voter that is added as a learner becomes one.
-        if !(learns && kind == eraftpb::ConfChangeType::AddLearnerNode) {
+        if !(is_learner && kind == eraftpb::ConfChangeType::AddLearnerNode) {
             members.voters.retain(|voter| *voter != id);
             members.learners.retain(|learner| *learner != id);
             match kind {
@@ -124,38 +127,38 @@ impl Installs {
 /// Members that were listed in [`crate::Output::needs_snapshot`] and have no response yet, with the ticks since. Raft
 /// asks for a snapshot with every heartbeat.
 #[derive(Debug, Default)]
-pub(crate) struct Requests {
-    named: BTreeMap<u64, usize>,
+pub(crate) struct SnapshotRequests {
+    ages: BTreeMap<u64, usize>,
 }
 
-impl Requests {
-    /// Returns the members in `wanted` that are not already listed.
-    pub(crate) fn name(&mut self, wanted: Vec<u64>) -> Vec<u64> {
-        let new = |peer: &u64| match self.named.entry(*peer) {
-            Entry::Vacant(place) => {
-                place.insert(0);
+impl SnapshotRequests {
+    /// Returns the members in `peers` that are not already listed.
+    pub(crate) fn register(&mut self, peers: Vec<u64>) -> Vec<u64> {
+        let is_new = |peer: &u64| match self.ages.entry(*peer) {
+            Entry::Vacant(slot) => {
+                slot.insert(0);
                 true
             }
             Entry::Occupied(_) => false,
         };
-        wanted.into_iter().filter(new).collect()
+        peers.into_iter().filter(is_new).collect()
     }
 
     /// A member without a response for `limit` ticks may be listed again.
     pub(crate) fn tick(&mut self, limit: usize) {
-        self.named.retain(|_, age| {
+        self.ages.retain(|_, age| {
             *age += 1;
             *age < limit
         });
     }
 
     fn remove_request(&mut self, peer: u64) {
-        self.named.remove(&peer);
+        self.ages.remove(&peer);
     }
 
     /// Forgets all requests: this member sends no more snapshots.
     pub(crate) fn clear(&mut self) {
-        self.named.clear();
+        self.ages.clear();
     }
 }
 
@@ -173,17 +176,18 @@ impl Driver {
     /// [`Driver::report_snapshot`] reports the result. The caller must always report it.
     ///
     /// # Errors
-    /// No message is produced and nothing needs to be reported. [`Error::SnapshotUnfit`] and others are temporary: the
-    /// member is listed again if it still needs a snapshot. [`Error::Malformed`] is a bug in the caller.
+    /// No message is produced and nothing needs to be reported. [`Error::SnapshotNotSent`] and others are temporary:
+    /// the member is listed again if it still needs a snapshot. [`Error::Malformed`] is a bug in the caller.
     pub fn offer_snapshot(&mut self, to: u64, snapshot: Snapshot) -> Result<(), Error> {
-        self.requests.remove_request(to);
+        self.snapshot_requests.remove_request(to);
         self.check_usable()?;
         let metadata = snapshot.metadata.as_ref();
-        boundary::metadata(metadata).map_err(|problem| self.malformed_input(problem))?;
+        boundary::check_metadata(metadata).map_err(|problem| self.malformed_input(problem))?;
         let snapshot =
             codec::snapshot_in(snapshot).map_err(|problem| self.malformed_input(problem))?;
         let index = snapshot.get_metadata().index;
         self.check_offer(to, snapshot.get_metadata())?;
+
         self.node.mut_store().offer = Some(snapshot);
         // A heartbeat response would also trigger the send, but would request another snapshot if the offer were gone
         // by then.
@@ -192,28 +196,34 @@ impl Driver {
             self.node.raft.send_append(to);
         }
         self.node.mut_store().offer = None;
+
         let progress = self.node.raft.prs().get(to);
-        if progress.is_some_and(|one| one.pending_snapshot == index) {
+        if progress.is_some_and(|progress| progress.pending_snapshot == index) {
             Ok(())
         } else {
-            Err(unfit_error(to, "the log still has what the member needs"))
+            Err(not_sent_error(
+                to,
+                "the log still has what the member needs",
+            ))
         }
     }
 
     fn check_offer(&self, to: u64, metadata: &eraftpb::SnapshotMetadata) -> Result<(), Error> {
         let raft = &self.node.raft;
-        let (index, log) = (metadata.index, &raft.raft_log);
+        let index = metadata.index;
+        let log = &raft.raft_log;
         if index > log.committed {
             return Err(self.malformed_input("a snapshot of what is not committed"));
         }
         if raft.state != StateRole::Leader {
-            return Err(unfit_error(to, "this member does not lead"));
+            return Err(not_sent_error(to, "this member does not lead"));
         }
         let Some(progress) = raft.prs().get(to).filter(|_| to != raft.id) else {
             return Err(Error::UnknownPeer(to));
         };
+
         if index + 1 < log.first_index() {
-            return Err(unfit_error(
+            return Err(not_sent_error(
                 to,
                 "the log no longer has the entries after it",
             ));
@@ -222,22 +232,23 @@ impl Driver {
             return Err(self.malformed_input("a snapshot of a term that its entry does not have"));
         }
         if !boundary::is_member(metadata.get_conf_state(), to) {
-            return Err(unfit_error(to, "it is older than the member"));
+            return Err(not_sent_error(to, "it is older than the member"));
         }
+
         if progress.state == ProgressState::Snapshot {
-            return Err(unfit_error(to, "another one is under way"));
+            return Err(not_sent_error(to, "another one is under way"));
         }
         if progress.recent_active {
             Ok(())
         } else {
-            Err(unfit_error(to, "the member is not active"))
+            Err(not_sent_error(to, "the member is not active"))
         }
     }
 
     /// Reports the result of a snapshot for `id`. `ok` is false if it was not received or could not be created.
     pub fn report_snapshot(&mut self, id: u64, ok: bool) {
         if !ok {
-            self.requests.remove_request(id);
+            self.snapshot_requests.remove_request(id);
         }
         // Also while this member is stalled: the result is reported only once, and a leader that missed it would never
         // send that member anything again.
@@ -254,28 +265,36 @@ impl Driver {
         if self.installs.handed_out.len() >= MAX_INSTALLS {
             return Err(Error::Installing);
         }
-        let taken = |node: &raft::RawNode<_>| node.snap().map(|one| one.get_metadata().index);
-        let before = (taken(&self.node), self.conf_state());
+        let pending_index =
+            |node: &raft::RawNode<_>| node.snap().map(|snapshot| snapshot.get_metadata().index);
+        let pending_before = pending_index(&self.node);
+        let applied_members = self.conf_state();
         let metadata = codec::metadata_out(message.get_snapshot().get_metadata());
-        let members = self.node.raft.prs().conf().to_conf_state();
+        let old_members = self.node.raft.prs().conf().to_conf_state();
+
         // raft always returns Ok for a snapshot, and ignores one that it does not need.
         let _ = self.node.step(message);
-        if taken(&self.node) == before.0 {
+        if pending_index(&self.node) == pending_before {
             return Ok(());
         }
+
         // A former member that is not in the snapshot was removed in between.
-        let now = self.node.raft.prs();
-        let gone = members.voters.iter().chain(&members.learners);
-        let gone = gone.filter(|id| now.get(**id).is_none());
-        self.removed.peers.extend(gone);
-        self.removed.peers.retain(|id| now.get(*id).is_none());
-        self.installs.record_accepted(metadata, before.1);
+        let tracker = self.node.raft.prs();
+        let removed = old_members
+            .voters
+            .iter()
+            .chain(&old_members.learners)
+            .filter(|id| tracker.get(**id).is_none());
+        self.removed.peers.extend(removed);
+        self.removed.peers.retain(|id| tracker.get(*id).is_none());
+
+        self.installs.record_accepted(metadata, applied_members);
         let members = self.node.raft.prs().conf().to_conf_state();
         logger::log_members(&codec::conf_state_out(&members));
         Ok(())
     }
 }
 
-fn unfit_error(to: u64, problem: &'static str) -> Error {
-    Error::SnapshotUnfit { to, problem }
+fn not_sent_error(to: u64, problem: &'static str) -> Error {
+    Error::SnapshotNotSent { to, problem }
 }

@@ -24,13 +24,13 @@ const IDLE_CACHE_BYTES: usize = 1 << 20;
 /// Why raft is reading entries synchronously. raft does not pass the reason, but the driver makes every call into raft
 /// and so knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Gate {
+pub(crate) enum ReadPurpose {
     /// It scans for membership changes before an election. The driver has already checked, so raft gets no entries.
-    Scan,
+    ConfChangeScan,
     /// It collects entries for apply, but none may be handed out now.
-    Shut,
+    ApplyPaused,
     /// It hands out entries for apply.
-    Open,
+    Apply,
 }
 
 pub(crate) struct LogStore {
@@ -40,14 +40,14 @@ pub(crate) struct LogStore {
     terms: Terms,
     /// The entries up to `last`.
     cache: VecDeque<Entry>,
-    cached: usize,
-    cache_bytes: usize,
+    cached_bytes: usize,
+    max_cache_bytes: usize,
     persisted: u64,
-    /// Which entries above `changes_from` are membership changes. Older entries were never seen.
-    changes: VecDeque<u64>,
-    changes_from: u64,
-    apply_bytes: u64,
-    pub(crate) gate: Cell<Gate>,
+    /// Which entries above `conf_changes_from` are membership changes. Older entries were never seen.
+    conf_changes: VecDeque<u64>,
+    conf_changes_from: u64,
+    max_apply_bytes: u64,
+    pub(crate) read_purpose: Cell<ReadPurpose>,
     pub(crate) fetches: RefCell<Fetches>,
     /// A snapshot for the one member that raft is being asked to send to.
     pub(crate) offer: Option<Snapshot>,
@@ -61,12 +61,17 @@ pub(crate) fn entry_bytes(entry: &Entry) -> usize {
 
 impl LogStore {
     /// Validates the state on disk, so that raft does not panic on it.
-    pub(crate) fn new(boot: Boot, cache_bytes: usize, apply_bytes: u64) -> Result<Self, Error> {
+    pub(crate) fn new(
+        boot: Boot,
+        max_cache_bytes: usize,
+        max_apply_bytes: u64,
+    ) -> Result<Self, Error> {
         let refuse = |problem: String| Err(Error::Boot(problem));
         let first = boot.first_index.max(1);
         let last = boot.last_index;
         let mut hard_state = codec::hard_state_in(&boot.hard_state);
         hard_state.commit = hard_state.commit.max(boot.applied);
+
         if last + 1 < first {
             return refuse(format!("the log ends at {last}, before its start {first}"));
         }
@@ -81,26 +86,27 @@ impl LogStore {
         let Some(conf_state) = codec::conf_state_in(&boot.conf_state) else {
             return refuse("the membership is a joint one, which is never entered".into());
         };
-        let runs = boot.terms.windows(2);
-        if runs
-            .into_iter()
-            .any(|two| two[0].first >= two[1].first || two[0].term >= two[1].term)
+        if boot
+            .terms
+            .windows(2)
+            .any(|pair| pair[0].first >= pair[1].first || pair[0].term >= pair[1].term)
         {
             return refuse("the terms do not rise".into());
         }
+
         let mut store = Self {
             boot: RaftState::new(hard_state, conf_state),
             first,
             last,
             terms: Terms::new(boot.terms),
             cache: VecDeque::new(),
-            cached: 0,
-            cache_bytes,
+            cached_bytes: 0,
+            max_cache_bytes,
             persisted: last,
-            changes: VecDeque::new(),
-            changes_from: (last + 1).saturating_sub(boot.entries.len() as u64),
-            apply_bytes,
-            gate: Cell::new(Gate::Scan),
+            conf_changes: VecDeque::new(),
+            conf_changes_from: (last + 1).saturating_sub(boot.entries.len() as u64),
+            max_apply_bytes,
+            read_purpose: Cell::new(ReadPurpose::ConfChangeScan),
             fetches: RefCell::default(),
             offer: None,
             needs_snapshot: RefCell::default(),
@@ -108,6 +114,7 @@ impl LogStore {
         let tail: Result<Vec<_>, _> = boot.entries.into_iter().map(codec::entry_in).collect();
         let tail = tail.map_err(|problem| Error::Boot(problem.into()))?;
         store.load(tail)?;
+
         if store.term_of(last) != Some(boot.last_term) {
             let found = store.term_of(last).unwrap_or_default();
             let expected = boot.last_term;
@@ -127,14 +134,14 @@ impl LogStore {
     }
 
     fn load(&mut self, tail: Vec<Entry>) -> Result<(), Error> {
-        let begins = self.changes_from;
-        if begins < self.first {
+        let tail_start = self.conf_changes_from;
+        if tail_start < self.first {
             return Err(Error::Boot("more entries than the log holds".into()));
         }
-        self.terms.truncate(begins);
-        for (expected, entry) in (begins..).zip(&tail) {
-            let before = self.term_of(expected - 1);
-            if entry.index != expected || before.is_none_or(|term| term > entry.term) {
+        self.terms.truncate(tail_start);
+        for (expected, entry) in (tail_start..).zip(&tail) {
+            let previous_term = self.term_of(expected - 1);
+            if entry.index != expected || previous_term.is_none_or(|term| term > entry.term) {
                 let index = entry.index;
                 return Err(Error::Boot(format!("entry {index} does not follow")));
             }
@@ -150,12 +157,12 @@ impl LogStore {
     fn index_entry(&mut self, entry: &Entry) {
         self.terms.push(entry.index, entry.term);
         if entry.entry_type != EntryType::EntryNormal {
-            self.changes.push_back(entry.index);
+            self.conf_changes.push_back(entry.index);
         }
     }
 
     fn cache_entry(&mut self, entry: Entry) {
-        self.cached += entry_bytes(&entry);
+        self.cached_bytes += entry_bytes(&entry);
         self.cache.push_back(entry);
     }
 
@@ -165,23 +172,27 @@ impl LogStore {
             return 0;
         };
         self.truncate(first.index);
-        let before = self.cached;
+        let before = self.cached_bytes;
         for entry in entries {
             self.index_entry(entry);
             self.cache_entry(entry.clone());
             self.last = entry.index;
         }
-        self.cached - before
+        self.cached_bytes - before
     }
 
     fn truncate(&mut self, index: u64) {
         self.terms.truncate(index);
-        while self.changes.back().is_some_and(|change| *change >= index) {
-            self.changes.pop_back();
+        while self
+            .conf_changes
+            .back()
+            .is_some_and(|change| *change >= index)
+        {
+            self.conf_changes.pop_back();
         }
         while self.cache.back().is_some_and(|entry| entry.index >= index) {
             if let Some(entry) = self.cache.pop_back() {
-                self.cached -= entry_bytes(&entry);
+                self.cached_bytes -= entry_bytes(&entry);
             }
         }
         self.last = index - 1;
@@ -200,31 +211,35 @@ impl LogStore {
     }
 
     fn evict(&mut self) {
-        self.evict_until(self.persisted, self.cache_bytes);
+        self.evict_until(self.persisted, self.max_cache_bytes);
     }
 
     fn evict_until(&mut self, index: u64, kept_bytes: usize) {
-        while self.cached > kept_bytes
+        while self.cached_bytes > kept_bytes
             && let Some(oldest) = self.cache.front()
             && oldest.index <= index
         {
-            self.cached -= entry_bytes(oldest);
+            self.cached_bytes -= entry_bytes(oldest);
             self.cache.pop_front();
         }
     }
 
     /// Whether an entry in `applied+1..=commit` may change the membership. True also if that is unknown: at boot only
     /// the newest entries were read.
-    pub(crate) fn may_change(&self, applied: u64, commit: u64) -> bool {
-        let mut changes = self.changes.iter();
-        (commit > applied && applied + 1 < self.changes_from)
-            || changes.any(|change| *change > applied && *change <= commit)
+    pub(crate) fn may_change_membership(&self, applied: u64, commit: u64) -> bool {
+        let mut conf_changes = self.conf_changes.iter();
+        (commit > applied && applied + 1 < self.conf_changes_from)
+            || conf_changes.any(|change| *change > applied && *change <= commit)
     }
 
     /// Forgets the membership changes up to `index`.
     pub(crate) fn record_applied(&mut self, index: u64) {
-        while self.changes.front().is_some_and(|change| *change <= index) {
-            self.changes.pop_front();
+        while self
+            .conf_changes
+            .front()
+            .is_some_and(|change| *change <= index)
+        {
+            self.conf_changes.pop_front();
         }
     }
 
@@ -242,11 +257,11 @@ impl LogStore {
         self.last = index;
         self.terms = Terms::new(vec![TermRun { first: index, term }]);
         self.cache.clear();
-        self.cached = 0;
+        self.cached_bytes = 0;
         // Durable entries after the snapshot belonged to a different log.
         self.persisted = cmp::min(self.persisted, index);
-        self.changes.clear();
-        self.changes_from = index + 1;
+        self.conf_changes.clear();
+        self.conf_changes_from = index + 1;
         self.fetches.get_mut().clear();
     }
 
@@ -281,7 +296,7 @@ impl LogStore {
 
     #[cfg(test)]
     pub(crate) fn cached_bytes(&self) -> usize {
-        self.cached
+        self.cached_bytes
     }
 }
 
@@ -327,14 +342,19 @@ impl Storage for LogStore {
         if high > self.last + 1 {
             return Err(RaftError::Store(StorageError::Unavailable));
         }
-        if !context.can_async() && self.gate.get() != Gate::Open {
+
+        if !context.can_async() && self.read_purpose.get() != ReadPurpose::Apply {
             return Ok(Vec::new());
         }
+
+        // From the cache, if it reaches back that far.
         if let Some(skip) = low.checked_sub(self.cache_first()) {
             let skip = usize::try_from(skip).unwrap_or(usize::MAX);
-            let found = self.cache.range(skip..).take((high - low) as usize);
-            return Ok(take_fitting(found, max_size));
+            let entries = self.cache.range(skip..).take((high - low) as usize);
+            return Ok(take_fitting(entries, max_size));
         }
+
+        // Otherwise from a read of the log: one that has arrived, or a new one.
         let mut fetches = self.fetches.borrow_mut();
         let request = |max_bytes| FetchRequest {
             id: 0,
@@ -343,16 +363,17 @@ impl Storage for LogStore {
             max_bytes,
         };
         if context.can_async() {
-            if let Some(found) = slice_entries(&fetches.arrived, low, high) {
-                return Ok(take_fitting(found.iter(), max_size));
+            if let Some(entries) = slice_entries(&fetches.arrived, low, high) {
+                return Ok(take_fitting(entries.iter(), max_size));
             }
-            fetches.for_follower(request(max_size.unwrap_or(self.apply_bytes)), context);
+            fetches
+                .request_for_follower(request(max_size.unwrap_or(self.max_apply_bytes)), context);
             return Err(RaftError::Store(StorageError::LogTemporarilyUnavailable));
         }
-        if let Some(found) = slice_entries(&fetches.to_apply, low, high) {
-            return Ok(take_fitting(found.iter(), max_size));
+        if let Some(entries) = slice_entries(&fetches.to_apply, low, high) {
+            return Ok(take_fitting(entries.iter(), max_size));
         }
-        fetches.for_apply(request(self.apply_bytes));
+        fetches.request_for_apply(request(self.max_apply_bytes));
         Ok(Vec::new())
     }
 

@@ -20,7 +20,8 @@ pub fn term_runs(first: u64, last: u64, term: impl Fn(u64) -> Option<u64>) -> Op
             first: next,
             term: current,
         });
-        let (mut known, mut beyond) = (next, last + 1);
+        let mut known = next;
+        let mut beyond = last + 1;
         while beyond - known > 1 {
             let middle = known + (beyond - known) / 2;
             if term(middle)? == current {
@@ -63,8 +64,8 @@ impl Terms {
 
     /// Forgets runs that end before `index`.
     pub(crate) fn compact(&mut self, index: u64) {
-        let begun = self.runs.partition_point(|run| run.first <= index);
-        self.runs.drain(..begun.saturating_sub(1));
+        let started_runs = self.runs.partition_point(|run| run.first <= index);
+        self.runs.drain(..started_runs.saturating_sub(1));
     }
 
     /// Forgets the entries from `index` on.
@@ -79,11 +80,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_are_found_without_asking_for_every_entry() {
+    fn term_runs_are_found_by_bisection() {
         let terms = [1, 1, 1, 1, 3, 3, 4, 9, 9, 9];
-        let asked = std::cell::Cell::new(0);
+        let lookups = std::cell::Cell::new(0);
         let runs = term_runs(5, 14, |index| {
-            asked.set(asked.get() + 1);
+            lookups.set(lookups.get() + 1);
             terms.get(index as usize - 5).copied()
         })
         .unwrap();
@@ -103,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_tail_takes_its_terms_with_it() {
+    fn truncation_drops_terms_of_the_tail() {
         let mut terms = Terms::default();
         for (index, term) in [(1, 1), (2, 1), (3, 2), (4, 2)] {
             terms.push(index, term);

@@ -13,7 +13,7 @@ mod snapshots;
 
 /// The driver lives on a thread of its own, which is started with it.
 #[test]
-fn a_driver_can_be_moved_to_its_thread() {
+fn driver_is_send() {
     fn check<T: Send>() {}
     check::<crate::Driver>();
 }

@@ -47,7 +47,7 @@ impl<'a> Lookup<'a> {
     }
 
     /// Its word and its bit in a filter, whose length is a power of two.
-    fn place(self, words: usize) -> (usize, u64) {
+    fn word_and_bit(self, words: usize) -> (usize, u64) {
         ((self.hash / 64) & (words - 1), 1 << (self.hash % 64))
     }
 }
@@ -86,7 +86,8 @@ impl Span {
 impl WriteBatch {
     /// Adds a put.
     pub fn put(&mut self, family: Family, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        let (key, value) = (self.copy(key.as_ref()), self.copy(value.as_ref()));
+        let key = self.copy(key.as_ref());
+        let value = self.copy(value.as_ref());
         self.push(family, key, Some(value));
     }
 
@@ -123,20 +124,20 @@ impl WriteBatch {
 
     /// The last change of a row; `None` if there is none.
     pub(crate) fn find(&self, family: Family, lookup: Lookup<'_>) -> Option<Option<&[u8]>> {
-        if !self.may_have(family, lookup) {
+        if !self.may_contain(family, lookup) {
             return None;
         }
         let rows = self.sorted(family);
-        let at = rows.binary_search_by(|row| self.read(row.key).cmp(lookup.key));
-        Some(self.change(rows[at.ok()?]).1)
+        let position = rows.binary_search_by(|row| self.read(row.key).cmp(lookup.key));
+        Some(self.change(rows[position.ok()?]).1)
     }
 
-    fn may_have(&self, family: Family, lookup: Lookup<'_>) -> bool {
+    fn may_contain(&self, family: Family, lookup: Lookup<'_>) -> bool {
         if self.families[family as usize].written.len() <= MAX_UNFILTERED_ROWS {
             return true;
         }
         let filter = self.filter(family);
-        let (word, bit) = lookup.place(filter.len());
+        let (word, bit) = lookup.word_and_bit(filter.len());
         filter[word] & bit != 0
     }
 
@@ -145,7 +146,7 @@ impl WriteBatch {
         rows.filter.get_or_init(|| {
             let mut filter = vec![0; (rows.written.len() / ROWS_PER_WORD).next_power_of_two()];
             for row in &rows.written {
-                let (word, bit) = Lookup::of(self.read(row.key)).place(filter.len());
+                let (word, bit) = Lookup::of(self.read(row.key)).word_and_bit(filter.len());
                 filter[word] |= bit;
             }
             filter
@@ -234,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_change_of_a_row_counts_also_after_a_read() {
+    fn last_change_wins_after_a_read() {
         let mut batch = WriteBatch::default();
         batch.put(Family::Cur, "b", "1");
         batch.put(Family::Cur, "a", "1");

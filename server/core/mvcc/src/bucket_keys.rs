@@ -59,13 +59,14 @@ impl KeyList {
 
     /// Removes a key, and returns whether it was there.
     pub fn remove(&mut self, key: &[u8]) -> bool {
-        let (tag, mut end) = (tag_of(key), 0);
-        let found = self.iter().zip(&self.tags).position(|(other, its_tag)| {
+        let tag = tag_of(key);
+        let mut end = 0;
+        let found = self.iter().zip(&self.tags).position(|(other, other_tag)| {
             end += 2 + other.len();
-            *its_tag == tag && other == key
+            *other_tag == tag && other == key
         });
-        if let Some(at) = found {
-            self.tags.remove(at);
+        if let Some(position) = found {
+            self.tags.remove(position);
             self.bytes.drain(end - key.len() - 2..end);
         }
         found.is_some()
@@ -77,9 +78,9 @@ impl KeyList {
     }
 
     /// Brings into the processor's caches what a lookup reads, and where the next key is added.
-    pub fn load_ahead(&self) {
+    pub fn warm_cpu_cache(&self) {
         let tags = [0, self.tags.len() / 2, self.tags.len().saturating_sub(1)];
-        black_box(tags.map(|at| self.tags.get(at).copied()));
+        black_box(tags.map(|position| self.tags.get(position).copied()));
         black_box(self.bytes.last().copied());
     }
 
@@ -163,15 +164,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_cache_keeps_the_lists_that_change() {
+    fn full_cache_keeps_recently_changed_lists() {
         let mut cache = BucketKeys::default();
         cache.insert(b"busy", KeyList::default());
         for n in 0..1000_u32 {
             let first = n.to_be_bytes();
             cache.insert(&first, KeyList::of(&[&[7; 500]]).unwrap());
             cache.update(b"busy", |list| list.add(&first));
-            let lists = cache.lists.iter();
-            let bytes = lists.map(|(first, (list, _))| first.len() + list.memory_bytes());
+            let bytes = cache
+                .lists
+                .iter()
+                .map(|(first, (list, _))| first.len() + list.memory_bytes());
             assert_eq!(cache.bytes, bytes.sum::<usize>());
             assert!(cache.bytes <= MAX_BYTES);
         }

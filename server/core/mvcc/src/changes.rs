@@ -38,7 +38,7 @@ pub(crate) enum Previous {
     /// Its KeyValue.
     Read(Bytes),
     /// Its place in family `key`.
-    At(Revision),
+    Unread(Revision),
 }
 
 struct BatchBytes(Arc<WriteBatch>);
@@ -100,8 +100,10 @@ impl Changes {
         key: &[u8],
         view: &View<S>,
     ) -> Result<Vec<RevisionEvents>, Error> {
-        let changes = self.changes.iter();
-        let changes = changes.filter(|change| self.batch.read(change.key) == key);
+        let changes = self
+            .changes
+            .iter()
+            .filter(|change| self.batch.read(change.key) == key);
         self.read_events(&changes.cloned().collect::<Vec<_>>(), view)
     }
 
@@ -112,8 +114,9 @@ impl Changes {
 
     /// The revision and the key of each change, and the bytes that it adds to [`View::stored_bytes`].
     pub fn growth(&self) -> impl Iterator<Item = (i64, &[u8], i64)> {
-        let changes = self.changes.iter();
-        changes.map(|change| (change.revision, self.batch.read(change.key), change.growth))
+        self.changes
+            .iter()
+            .map(|change| (change.revision, self.batch.read(change.key), change.growth))
     }
 
     fn read_events<S: Read>(
@@ -122,13 +125,13 @@ impl Changes {
         view: &View<S>,
     ) -> Result<Vec<RevisionEvents>, Error> {
         let unread = changes.iter().filter_map(|change| match change.previous {
-            Some(Previous::At(revision)) => Some(revision),
+            Some(Previous::Unread(revision)) => Some(revision),
             _ => None,
         });
         let mut read = view.reader().versions(unread)?.into_iter();
         Ok(self.to_events(changes, |previous| match previous {
             Previous::Read(kv) => Some(kv.clone()),
-            Previous::At(_) => read.next(),
+            Previous::Unread(_) => read.next(),
         }))
     }
 

@@ -45,7 +45,8 @@ impl<S: Read> View<S> {
     pub fn check(&self) -> Result<CheckSummary, Error> {
         let (keys, leased) = self.check_keys()?;
         let (superseded, changes) = self.check_history()?;
-        let (alive, tombstones, changed) = self.check_versions()?;
+        let (puts, tombstones, changed) = self.check_versions()?;
+
         check_equal(
             "changes in the history since the last compaction",
             changes,
@@ -56,8 +57,9 @@ impl<S: Read> View<S> {
             "versions that a key has or a change superseded",
             keys + superseded,
             "versions that are there",
-            alive,
+            puts,
         )?;
+
         let attached = count_rows(&self.snapshot, Family::LeaseKey)?;
         check_equal(
             "keys with a lease",
@@ -66,9 +68,10 @@ impl<S: Read> View<S> {
             attached,
         )?;
         self.check_bytes()?;
+
         Ok(CheckSummary {
             keys,
-            versions: alive + tombstones,
+            versions: puts + tombstones,
             leased,
             revision: self.revision(),
             compact_revision: self.compact_revision(),
@@ -79,29 +82,30 @@ impl<S: Read> View<S> {
 
     /// Returns how many keys there are, and how many of them are attached to a lease.
     fn check_keys(&self) -> Result<(u64, u64), Error> {
-        let mut buckets = Buckets::new(self.counts.buckets().collect());
-        let (mut keys, mut leased) = (0, 0);
-        each_batch(&self.snapshot, Family::Cur, |batch| {
+        let mut buckets = BucketCountCheck::new(self.counts.buckets().collect());
+        let mut keys = 0;
+        let mut leased = 0;
+        for_each_batch(&self.snapshot, Family::Cur, |batch| {
             keys += batch.len() as u64;
-            let mut found = Vec::with_capacity(batch.len());
+            let mut entries = Vec::with_capacity(batch.len());
             for (key, row) in batch {
                 buckets.count(key)?;
-                found.push((key, rows::decode_cur(row.clone())?));
+                entries.push((key, rows::decode_cur(row.clone())?));
             }
-            self.check_newest(&found)?;
-            leased += self.check_leases(&found)?;
+            self.check_newest(&entries)?;
+            leased += self.check_leases(&entries)?;
             Ok(())
         })?;
         buckets.finish()?;
         Ok((keys, leased))
     }
 
-    fn check_newest(&self, found: &[(&Bytes, Current)]) -> Result<(), Error> {
-        let places = found.iter().map(|(_, current)| current.revision);
-        for ((key, current), row) in found.iter().zip(self.versions(places)?) {
+    fn check_newest(&self, entries: &[(&Bytes, Current)]) -> Result<(), Error> {
+        let places = entries.iter().map(|(_, current)| current.revision);
+        for ((key, current), row) in entries.iter().zip(self.versions(places)?) {
             let damaged = |problem: &str| {
-                let at = current.revision;
-                damage_error(key, at, &format!("the newest version {problem}"))
+                let revision = current.revision;
+                damage_error(key, revision, &format!("the newest version {problem}"))
             };
             let row = row.ok_or_else(|| damaged("is missing"))?;
             let version = decode_kv(&row)?;
@@ -123,15 +127,18 @@ impl<S: Read> View<S> {
     }
 
     /// Returns how many of these keys are attached to a lease that exists.
-    fn check_leases(&self, found: &[(&Bytes, Current)]) -> Result<u64, Error> {
-        let with_lease: Vec<_> = found.iter().filter(|(_, of)| of.kv.lease != 0).collect();
+    fn check_leases(&self, entries: &[(&Bytes, Current)]) -> Result<u64, Error> {
+        let with_lease: Vec<_> = entries
+            .iter()
+            .filter(|(_, current)| current.kv.lease != 0)
+            .collect();
         let leases = with_lease
             .iter()
-            .map(|(_, of)| rows::lease_key(of.kv.lease));
+            .map(|(_, current)| rows::lease_key(current.kv.lease));
         let exist = self.get_all(Family::Lease, leases.collect())?;
         let items = with_lease
             .iter()
-            .map(|(key, of)| rows::lease_item(of.kv.lease, key));
+            .map(|(key, current)| rows::lease_attachment_key(current.kv.lease, key));
         let attached = self.get_all(Family::LeaseKey, items.collect())?;
         let mut count = 0;
         for (((key, current), lease), item) in with_lease.iter().zip(exist).zip(attached) {
@@ -151,9 +158,10 @@ impl<S: Read> View<S> {
     /// there were since the last compaction.
     fn check_history(&self) -> Result<(u64, u64), Error> {
         let finished = self.finished_compaction()?;
-        let (mut count, mut changes) = (0, 0);
-        each_batch(&self.snapshot, Family::Hist, |batch| {
-            let mut found = Vec::with_capacity(batch.len());
+        let mut count = 0;
+        let mut changes = 0;
+        for_each_batch(&self.snapshot, Family::Hist, |batch| {
+            let mut entries = Vec::with_capacity(batch.len());
             for (key, row) in batch {
                 let (key, superseding) = rows::decode_hist_key(key)?;
                 if superseding.main <= finished {
@@ -164,17 +172,17 @@ impl<S: Read> View<S> {
                     ));
                 }
                 changes += u64::from(superseding.main > self.compacted);
-                found.push((key, superseding, rows::decode_superseded(row)?));
+                entries.push((key, superseding, rows::decode_superseded(row)?));
             }
-            self.check_superseding(&found)?;
-            count += self.check_superseded(&found)?;
+            self.check_superseding(&entries)?;
+            count += self.check_superseded(&entries)?;
             Ok(())
         })?;
         Ok((count, changes))
     }
 
-    fn check_superseding(&self, found: &[(Vec<u8>, Revision, Superseded)]) -> Result<(), Error> {
-        let revisions = || found.iter().map(|(_, superseding, _)| *superseding);
+    fn check_superseding(&self, entries: &[(Vec<u8>, Revision, Superseded)]) -> Result<(), Error> {
+        let revisions = || entries.iter().map(|(_, superseding, _)| *superseding);
         let puts = self.versions(revisions())?;
         let tombstones = revisions().map(|revision| {
             let row = RowKey {
@@ -185,10 +193,11 @@ impl<S: Read> View<S> {
         });
         let deletes = self.get_all(Family::Key, tombstones.collect())?;
         for ((key, superseding, _), (put, delete)) in
-            found.iter().zip(puts.into_iter().zip(deletes))
+            entries.iter().zip(puts.into_iter().zip(deletes))
         {
-            let row = put.or(delete);
-            let row = row.ok_or_else(|| damage_error(key, *superseding, "is missing"))?;
+            let row = put
+                .or(delete)
+                .ok_or_else(|| damage_error(key, *superseding, "is missing"))?;
             if decode_kv(&row)?.key != *key {
                 return Err(damage_error(key, *superseding, "is another key's"));
             }
@@ -196,10 +205,10 @@ impl<S: Read> View<S> {
         Ok(())
     }
 
-    fn check_superseded(&self, found: &[(Vec<u8>, Revision, Superseded)]) -> Result<u64, Error> {
-        let created = |old: &Superseded| old.revision == Revision::NONE;
-        for (key, superseding, old) in found {
-            if created(old) && old.row_bytes != 0 {
+    fn check_superseded(&self, entries: &[(Vec<u8>, Revision, Superseded)]) -> Result<u64, Error> {
+        let created = |previous: &Superseded| previous.revision == Revision::NONE;
+        for (key, superseding, previous) in entries {
+            if created(previous) && previous.row_bytes != 0 {
                 return Err(damage_error(
                     key,
                     *superseding,
@@ -207,56 +216,69 @@ impl<S: Read> View<S> {
                 ));
             }
         }
-        let old = found.iter().filter(|(_, _, old)| !created(old));
-        let old: Vec<_> = old.collect();
-        let versions = self.versions(old.iter().map(|(_, _, old)| old.revision))?;
-        for ((key, _, old), row) in old.iter().zip(versions) {
-            let damaged = |problem: &str| damage_error(key, old.revision, problem);
+        let previous: Vec<_> = entries
+            .iter()
+            .filter(|(_, _, previous)| !created(previous))
+            .collect();
+        let versions = self.versions(previous.iter().map(|(_, _, previous)| previous.revision))?;
+        for ((key, _, previous), row) in previous.iter().zip(versions) {
+            let damaged = |problem: &str| damage_error(key, previous.revision, problem);
             let row = row.ok_or_else(|| damaged("was superseded and is missing"))?;
-            let bytes = rows::row_bytes(old.revision.encode().len(), row.len());
-            if decode_kv(&row)?.key != *key || bytes != i64::from(old.row_bytes) {
+            let bytes = rows::row_bytes(previous.revision.encode().len(), row.len());
+            if decode_kv(&row)?.key != *key || bytes != i64::from(previous.row_bytes) {
                 return Err(damaged("is not what was superseded"));
             }
         }
-        Ok(old.len() as u64)
+        Ok(previous.len() as u64)
     }
 
     /// Returns the number of stored versions, the number of tombstones, and how many of either were written since the
     /// last compaction.
     fn check_versions(&self) -> Result<(u64, u64, u64), Error> {
-        let (mut alive, mut tombstones, mut changed) = (0, 0, 0);
+        let mut puts = 0;
+        let mut tombstones = 0;
+        let mut changed = 0;
         let mut cursor = self
             .snapshot
             .scan(Family::Key, b"", None, Direction::Ascending)?;
         while cursor.is_valid() {
             let row = decode_row_key(cursor.key())?;
             let kv = decode_kv(cursor.value())?;
-            let at = row.revision;
-            if at.main > self.revision() {
+            let revision = row.revision;
+            if revision.main > self.revision() {
                 let problem = format!("is above the store's revision {}", self.revision());
-                return Err(damage_error(&kv.key, at, &problem));
+                return Err(damage_error(&kv.key, revision, &problem));
             }
-            let fits = if row.tombstone {
+
+            let is_consistent = if row.tombstone {
                 kv.mod_revision == 0 && kv.value.is_empty()
             } else if cursor.value().is_empty() {
                 // `etcdutl snapshot restore --bump-revision` leaves such an empty row.
                 true
             } else {
                 let created = kv.create_revision;
-                kv.mod_revision == at.main && created > 0 && created <= at.main && kv.version > 0
+                kv.mod_revision == revision.main
+                    && created > 0
+                    && created <= revision.main
+                    && kv.version > 0
             };
-            if !fits {
-                return Err(damage_error(&kv.key, at, "has revisions that cannot be"));
+            if !is_consistent {
+                return Err(damage_error(
+                    &kv.key,
+                    revision,
+                    "has revisions that cannot be",
+                ));
             }
-            changed += u64::from(at.main > self.compacted);
+
+            changed += u64::from(revision.main > self.compacted);
             if row.tombstone {
                 tombstones += 1;
             } else {
-                alive += 1;
+                puts += 1;
             }
             cursor.next()?;
         }
-        Ok((alive, tombstones, changed))
+        Ok((puts, tombstones, changed))
     }
 
     fn check_bytes(&self) -> Result<(), Error> {
@@ -294,36 +316,36 @@ impl<S: Read> View<S> {
 }
 
 /// Compares the counts of buckets with the keys, which arrive in order.
-struct Buckets {
+struct BucketCountCheck {
     /// The last one first.
-    left: Vec<(Bytes, u32)>,
+    remaining: Vec<(Bytes, u32)>,
     counted: u32,
 }
 
-impl Buckets {
+impl BucketCountCheck {
     fn new(mut buckets: Vec<(Bytes, u32)>) -> Self {
         buckets.reverse();
         Self {
-            left: buckets,
+            remaining: buckets,
             counted: 0,
         }
     }
 
     fn count(&mut self, key: &[u8]) -> Result<(), Error> {
-        while self.next().is_some_and(|(first, _)| *first <= key) {
+        while self.next_bucket().is_some_and(|(first, _)| *first <= key) {
             self.close()?;
         }
         self.counted += 1;
         Ok(())
     }
 
-    fn next(&self) -> Option<&(Bytes, u32)> {
-        self.left.get(self.left.len().checked_sub(2)?)
+    fn next_bucket(&self) -> Option<&(Bytes, u32)> {
+        self.remaining.get(self.remaining.len().checked_sub(2)?)
     }
 
     fn close(&mut self) -> Result<(), Error> {
         let counted = std::mem::take(&mut self.counted);
-        match self.left.pop() {
+        match self.remaining.pop() {
             Some((first, stored)) if stored != counted => Err(Error::Damaged(format!(
                 "{counted} keys are in the bucket of \"{}\", and family count says {stored}",
                 first.escape_ascii()
@@ -333,7 +355,7 @@ impl Buckets {
     }
 
     fn finish(mut self) -> Result<(), Error> {
-        while !self.left.is_empty() {
+        while !self.remaining.is_empty() {
             self.close()?;
         }
         Ok(())
@@ -341,10 +363,10 @@ impl Buckets {
 }
 
 /// Hands the rows of a family over in batches.
-fn each_batch<R: Read>(
+fn for_each_batch<R: Read>(
     rows: &R,
     family: Family,
-    mut take: impl FnMut(&[(Bytes, Bytes)]) -> Result<(), Error>,
+    mut visit: impl FnMut(&[(Bytes, Bytes)]) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut batch = Vec::with_capacity(BATCH_ROWS);
     let mut cursor = rows.scan(family, b"", None, Direction::Ascending)?;
@@ -352,12 +374,12 @@ fn each_batch<R: Read>(
         let row = Bytes::copy_from_slice(cursor.value());
         batch.push((Bytes::copy_from_slice(cursor.key()), row));
         if batch.len() == BATCH_ROWS {
-            take(&batch)?;
+            visit(&batch)?;
             batch.clear();
         }
         cursor.next()?;
     }
-    take(&batch)
+    visit(&batch)
 }
 
 fn count_rows<R: Read>(rows: &R, family: Family) -> Result<u64, Error> {
@@ -370,18 +392,20 @@ fn count_rows<R: Read>(rows: &R, family: Family) -> Result<u64, Error> {
     Ok(count)
 }
 
-fn check_equal(what: &str, found: u64, other: &str, wanted: u64) -> Result<(), Error> {
-    if found == wanted {
+fn check_equal(what: &str, found: u64, other: &str, expected: u64) -> Result<(), Error> {
+    if found == expected {
         Ok(())
     } else {
         Err(Error::Damaged(format!(
-            "there are {found} {what}, and {wanted} {other}"
+            "there are {found} {what}, and {expected} {other}"
         )))
     }
 }
 
-fn damage_error(key: &[u8], at: Revision, problem: &str) -> Error {
-    let (key, main, sub) = (key.escape_ascii(), at.main, at.sub);
+fn damage_error(key: &[u8], revision: Revision, problem: &str) -> Error {
+    let key = key.escape_ascii();
+    let main = revision.main;
+    let sub = revision.sub;
     Error::Damaged(format!("key \"{key}\" at revision {main}.{sub}: {problem}"))
 }
 
@@ -429,10 +453,11 @@ mod tests {
     }
 
     #[test]
-    fn each_row_that_is_lost_or_changed_is_found() {
+    fn check_finds_every_lost_or_changed_row() {
         let checked = view(&store()).check().unwrap();
         assert!(checked.keys > 5 && checked.leased == 1, "{checked:?}");
         assert!(checked.versions > checked.keys, "{checked:?}");
+
         let mut damaged = 0;
         for family in [
             Family::Key,
@@ -459,6 +484,7 @@ mod tests {
                     }
                     changes.push(Some(changed));
                 }
+
                 for change in changes {
                     let engine = store();
                     let mut batch = WriteBatch::default();
@@ -468,10 +494,13 @@ mod tests {
                     }
                     engine.write(batch).unwrap();
                     // Some damage is already found when the store is opened.
-                    let found = Store::open(Arc::clone(&engine));
-                    let found = found.and_then(|store| store.view().check());
+                    let result =
+                        Store::open(Arc::clone(&engine)).and_then(|store| store.view().check());
                     let what = format!("{} {key:?} {change:?}", family.name());
-                    assert!(matches!(found, Err(Error::Damaged(_))), "{what}: {found:?}");
+                    assert!(
+                        matches!(result, Err(Error::Damaged(_))),
+                        "{what}: {result:?}"
+                    );
                     damaged += 1;
                 }
                 cursor.next().unwrap();

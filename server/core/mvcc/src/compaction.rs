@@ -7,7 +7,7 @@ use crate::{
     engine::{Direction, Engine, Family, Read},
     error::Error,
     hash::{Hasher, KeyValueHash},
-    reader::decode_row_key,
+    reader::{KeyRange, decode_row_key},
     revision::Revision,
     rows,
     store::{Store, View},
@@ -55,9 +55,9 @@ impl Compactions {
     /// Schedules a compaction. Returns the previous one if that is finished. Only then does the new hash cover every
     /// revision in between, and only then does etcd keep it.
     pub fn schedule(&mut self, revision: i64) -> Option<i64> {
-        let follows = (!self.has_work()).then_some(self.finished);
+        let previous = (!self.has_work()).then_some(self.finished);
         self.scheduled = revision;
-        follows
+        previous
     }
 
     /// Whether there is anything to do.
@@ -90,11 +90,12 @@ impl<E: Engine> Store<E> {
         let mut counters = self.view_ref().counters;
         counters.count_row(-step.freed);
         self.compactions.deleted += step.rows;
+
         let mut batch = step.batch;
         if step.is_last {
             let finished = Revision::start(to).encode();
-            let old = self.engine().get(Family::Meta, rows::FINISHED_COMPACT)?;
-            if old.is_none() {
+            let previous_row = self.engine().get(Family::Meta, rows::FINISHED_COMPACT)?;
+            if previous_row.is_none() {
                 counters.count_row(rows::row_bytes(
                     rows::FINISHED_COMPACT.len(),
                     finished.len(),
@@ -107,8 +108,10 @@ impl<E: Engine> Store<E> {
         } else {
             failpoint::COMPACT_BEFORE_COMMIT_BATCH.hit();
         }
+
         batch.put(Family::Meta, rows::COUNTERS_KEY, counters.encode());
         self.engine().write(batch)?;
+
         let progress = if step.is_last {
             failpoint::COMPACT_AFTER_SET_FINISHED.hit();
             self.compactions.finished = to;
@@ -170,20 +173,23 @@ impl<S: Read> CompactionHash<S> {
     pub fn compute(self, mut on_row: impl FnMut(usize)) -> Result<KeyValueHash, Error> {
         let rows = &self.view.snapshot;
         let upper = Revision::start(self.revision + 1).encode();
-        let gone = superseded_until(rows, self.revision, self.previous, &mut on_row)?;
-        let keeps_any = self.keeps_any()?;
+        let superseded = find_superseded(rows, self.revision, self.previous, &mut on_row)?;
+        let has_surviving_rows = self.has_surviving_rows()?;
+
         let mut hasher = Hasher::new(self.previous, self.revision);
         let mut cursor = rows.scan(Family::Key, b"", Some(&upper), Direction::Ascending)?;
         while cursor.is_valid() {
-            let (key, value) = (cursor.key(), cursor.value());
+            let key = cursor.key();
+            let value = cursor.value();
             let row = decode_row_key(key)?;
-            let old = row.revision.main <= self.previous;
-            if !(old && keeps_any && gone.contains(&row.revision)) {
+            let is_compacted = row.revision.main <= self.previous;
+            if !(is_compacted && has_surviving_rows && superseded.contains(&row.revision)) {
                 hasher.add(row, key, value);
             }
             on_row(key.len() + value.len());
             cursor.next()?;
         }
+
         let hash = hasher.finish();
         self.view.keep_hash(hash);
         Ok(hash)
@@ -191,15 +197,16 @@ impl<S: Read> CompactionHash<S> {
 
     /// etcd filters nothing when it has nothing to keep: no key alive, no tombstone at the
     /// compacted revision itself.
-    fn keeps_any(&self) -> Result<bool, Error> {
+    fn has_surviving_rows(&self) -> Result<bool, Error> {
         if self
             .view
             .reader()
-            .count(crate::reader::Keys::new(b"", &[0]), self.revision)?
+            .count(KeyRange::new(b"", &[0]), self.revision)?
             > 0
         {
             return Ok(true);
         }
+
         let lower = Revision::start(self.revision).encode();
         let upper = Revision::start(self.revision + 1).encode();
         let rows = &self.view.snapshot;
@@ -215,7 +222,7 @@ impl<S: Read> CompactionHash<S> {
 }
 
 /// The versions up to revision `compacted` that changes up to revision `until` have superseded.
-pub(crate) fn superseded_until<R: Read>(
+pub(crate) fn find_superseded<R: Read>(
     rows: &R,
     until: i64,
     compacted: i64,
@@ -228,7 +235,8 @@ pub(crate) fn superseded_until<R: Read>(
     }
     let mut cursor = rows.scan(Family::Hist, b"", None, Direction::Ascending)?;
     while cursor.is_valid() {
-        let (key, value) = (cursor.key(), cursor.value());
+        let key = cursor.key();
+        let value = cursor.value();
         let superseding = rows::superseding_of(key)?;
         let superseded = rows::decode_superseded(value)?.revision;
         if superseding.main <= until && superseded != Revision::NONE && superseded.main <= compacted

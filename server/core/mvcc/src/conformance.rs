@@ -15,7 +15,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use crate::{
     Import, MemEngine, MemSnapshot, Store, View, WriteBatch,
     engine::{Direction, Engine, Family, Read},
-    import::is_own,
+    import::is_internal_row,
 };
 
 /// How the suite gets engines of the kind under test.
@@ -45,15 +45,15 @@ const IMPORT_BATCH: usize = 60;
 
 /// Runs the whole suite.
 pub fn check<B: Bench>(bench: &mut B) {
-    batches_apply_in_order(&bench.open());
-    scans_keep_their_bounds(&bench.open());
-    random_batches_match_a_model(&bench.open());
-    snapshots_stay(&bench.open());
-    flushed_bytes_leave_memory(&bench.open());
+    check_batches_apply_in_order(&bench.open());
+    check_scan_bounds(&bench.open());
+    check_random_batches(&bench.open());
+    check_snapshots_are_immutable(&bench.open());
+    check_flush_frees_memory(&bench.open());
     for calls in 0..=script_calls() {
-        a_crash_leaves_a_prefix(bench, calls);
+        check_crash_leaves_a_prefix(bench, calls);
     }
-    an_import_is_the_store_it_came_from(bench);
+    check_import_equals_its_source(bench);
 }
 
 /// A family, a key, and a value or a delete.
@@ -78,7 +78,7 @@ fn write<E: Engine>(engine: &E, ops: Vec<Op>) {
     engine.write(batch).unwrap();
 }
 
-fn batches_apply_in_order<E: Engine>(engine: &E) {
+fn check_batches_apply_in_order<E: Engine>(engine: &E) {
     write(engine, vec![]);
     write(
         engine,
@@ -135,7 +135,7 @@ fn rows<R: Read>(
     rows
 }
 
-fn scans_keep_their_bounds<E: Engine>(engine: &E) {
+fn check_scan_bounds<E: Engine>(engine: &E) {
     use Direction::{Ascending, Descending};
     assert_eq!(keys(engine, "", None, Ascending), "");
     let ops = ["a", "b", "bb", "c"].map(|key| put(Family::Cur, key, "v"));
@@ -203,14 +203,14 @@ fn random_batch(rng: &mut StdRng) -> WriteBatch {
     batch
 }
 
-fn random_batches_match_a_model<E: Engine>(engine: &E) {
+fn check_random_batches<E: Engine>(engine: &E) {
     let mut rng = StdRng::seed_from_u64(SEED);
     let mut model = Model::new();
     for round in 0..RANDOM_BATCHES {
         let batch = random_batch(&mut rng);
         apply(&mut model, &batch);
         engine.write(batch).unwrap();
-        reads_match(&engine.snapshot().unwrap(), &model);
+        check_reads(&engine.snapshot().unwrap(), &model);
         match round % 50 {
             20 => engine.flush_all(true).unwrap(),
             30 => engine.flush_all(false).unwrap(),
@@ -226,9 +226,11 @@ fn random_batches_match_a_model<E: Engine>(engine: &E) {
 }
 
 /// Compares each kind of read, in the family with the most changes.
-fn reads_match(read: &impl Read, model: &Model) {
+fn check_reads(read: &impl Read, model: &Model) {
     let family = Family::Cur;
-    let all = model.iter().filter(|((of, _), _)| *of == family);
+    let all = model
+        .iter()
+        .filter(|((row_family, _), _)| *row_family == family);
     let all = all.map(|((_, key), value)| (key.clone(), value.clone()));
     for (lower, upper) in [(&[][..], None), (&[1], Some(&[0x7f, 1][..]))] {
         let is_within = |key: &Bytes| key >= lower && upper.is_none_or(|upper| key < upper);
@@ -244,7 +246,7 @@ fn reads_match(read: &impl Read, model: &Model) {
     assert_eq!(keys.map(|key| read.get(family, key).unwrap()), expected);
 }
 
-fn snapshots_stay<E: Engine>(engine: &E) {
+fn check_snapshots_are_immutable<E: Engine>(engine: &E) {
     write(engine, vec![put(Family::Cur, "a", "1")]);
     let first = engine.snapshot().unwrap();
     let seen = contents(&first);
@@ -267,11 +269,11 @@ fn snapshots_stay<E: Engine>(engine: &E) {
     // Shared with another thread, and outliving the one it was cloned from.
     let shared = first.clone();
     drop(first);
-    let elsewhere = std::thread::spawn(move || contents(&shared));
-    assert_eq!(elsewhere.join().unwrap(), seen);
+    let reader = std::thread::spawn(move || contents(&shared));
+    assert_eq!(reader.join().unwrap(), seen);
 }
 
-fn flushed_bytes_leave_memory<E: Engine>(engine: &E) {
+fn check_flush_frees_memory<E: Engine>(engine: &E) {
     let mut batch = WriteBatch::default();
     batch.put(Family::Key, "large", vec![7; 1 << 20]);
     engine.write(batch).unwrap();
@@ -287,6 +289,7 @@ fn flushed_bytes_leave_memory<E: Engine>(engine: &E) {
 fn store_to_import() -> Store<MemEngine> {
     let mut store = Store::open(Arc::new(MemEngine::new())).unwrap();
     let mut rng = StdRng::seed_from_u64(SEED);
+
     for n in 0..IMPORTED_CHANGES {
         let mut writer = store.begin();
         let key = Bytes::from(format!("{}", rng.random_range(0..300)));
@@ -314,6 +317,7 @@ fn store_to_import() -> Store<MemEngine> {
         }
         writer.commit().unwrap();
     }
+
     while store.compaction_pending() {
         store.compaction_step().unwrap();
     }
@@ -323,8 +327,10 @@ fn store_to_import() -> Store<MemEngine> {
 /// Imports a part of the rows of `key`; all of them for `None`.
 fn import<E: Engine>(engine: &E, view: &View<MemSnapshot>, part: Option<usize>) {
     let all = |family| rows(view.snapshot(), family, b"", None, Direction::Ascending);
-    let meta = all(Family::Meta).into_iter();
-    let meta = meta.filter(|(key, _)| !is_own(Family::Meta, key)).collect();
+    let meta = all(Family::Meta)
+        .into_iter()
+        .filter(|(key, _)| !is_internal_row(Family::Meta, key))
+        .collect();
     let mut import = Import::begin(engine, meta).unwrap();
     import.batch_rows = IMPORT_BATCH;
     for (key, value) in all(Family::Lease) {
@@ -339,9 +345,10 @@ fn import<E: Engine>(engine: &E, view: &View<MemSnapshot>, part: Option<usize>) 
     }
 }
 
-fn an_import_is_the_store_it_came_from<B: Bench>(bench: &mut B) {
+fn check_import_equals_its_source<B: Bench>(bench: &mut B) {
     let store = store_to_import();
     let view = store.view();
+
     let engine = bench.open();
     import(&engine, &view, Some(3 * IMPORT_BATCH));
     engine.flush_all(true).unwrap();
@@ -350,24 +357,26 @@ fn an_import_is_the_store_it_came_from<B: Bench>(bench: &mut B) {
         Store::open(Arc::new(engine)).is_err(),
         "a part of an import was taken for a store"
     );
+
     let engine = bench.open();
     import(&engine, &view, None);
     // All of it is durable by then.
     let engine = bench.crash(engine);
     let imported = Store::open(Arc::new(engine)).unwrap().view();
-    let rows_of = |mut all: Model| {
+
+    let comparable_rows = |mut all: Model| {
         // The boundaries of the count buckets depend on the order in which keys were written.
-        all.retain(|(family, key), _| *family != Family::Count && !is_own(*family, key));
+        all.retain(|(family, key), _| *family != Family::Count && !is_internal_row(*family, key));
         all
     };
     assert_eq!(
-        rows_of(contents(imported.snapshot())),
-        rows_of(contents(view.snapshot()))
+        comparable_rows(contents(imported.snapshot())),
+        comparable_rows(contents(view.snapshot()))
     );
     assert_eq!(imported.key_count(), view.key_count());
     assert_eq!(imported.size_in_use(), view.size_in_use());
-    for at in [view.compact_revision(), view.revision()] {
-        assert_eq!(imported.hash_kv(at), view.hash_kv(at));
+    for revision in [view.compact_revision(), view.revision()] {
+        assert_eq!(imported.hash_kv(revision), view.hash_kv(revision));
     }
 }
 
@@ -387,11 +396,12 @@ fn script_calls() -> usize {
 
 /// Runs the first `calls` calls of the script, crashes, and looks at what is left; then goes on
 /// from there, since a restarted process does.
-fn a_crash_leaves_a_prefix<B: Bench>(bench: &mut B, calls: usize) {
+fn check_crash_leaves_a_prefix<B: Bench>(bench: &mut B, calls: usize) {
     let engine = bench.open();
     let mut states = vec![Model::new()];
     let mut flushed = 0;
     let mut done = 0;
+
     'script: for n in 1..=SCRIPT_BATCHES {
         if done == calls {
             break;
@@ -411,21 +421,29 @@ fn a_crash_leaves_a_prefix<B: Bench>(bench: &mut B, calls: usize) {
             done += 1;
         }
     }
-    let persisted = engine.persisted(Family::Meta, b"n").unwrap();
-    let persisted = persisted.map_or(0, |n| usize::from(n[0]));
+
+    let persisted = engine
+        .persisted(Family::Meta, b"n")
+        .unwrap()
+        .map_or(0, |n| usize::from(n[0]));
     assert!(persisted >= flushed, "persisted() misses a flushed batch");
 
     let engine = bench.crash(engine);
-    let left = engine.get(Family::Meta, b"n").unwrap();
-    let left = left.map_or(0, |n| usize::from(n[0]));
+    let surviving = engine
+        .get(Family::Meta, b"n")
+        .unwrap()
+        .map_or(0, |n| usize::from(n[0]));
     assert!(
-        left >= flushed,
+        surviving >= flushed,
         "after {calls} calls a crash lost a flushed batch"
     );
-    assert!(left >= persisted, "a crash lost what persisted() promised");
+    assert!(
+        surviving >= persisted,
+        "a crash lost what persisted() promised"
+    );
     assert_eq!(
         contents(&engine),
-        states[left],
+        states[surviving],
         "after {calls} calls a crash left a part of a batch"
     );
 

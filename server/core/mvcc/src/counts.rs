@@ -12,7 +12,7 @@ use crate::{
     bucket_keys::{BucketKeys, KeyList},
     engine::{Direction, Family, Read},
     error::Error,
-    first_keys::Firsts,
+    first_keys::FirstKeys,
     overlay::{Overlaid, Overlay},
 };
 
@@ -33,7 +33,7 @@ type Bucket = (Bytes, u32);
 #[derive(Clone, Debug, Default)]
 struct Chunk {
     /// The first key of each bucket. Most changes copy only the numbers.
-    firsts: Arc<Firsts>,
+    first_keys: Arc<FirstKeys>,
     counts: Vec<u32>,
     keys: u64,
 }
@@ -67,8 +67,9 @@ impl Counts {
         if buckets.first().is_none_or(|(first, _)| !first.is_empty()) {
             buckets.insert(0, (Bytes::new(), 0));
         }
-        let chunks = buckets.chunks(CHUNK_BUCKETS / 2);
-        let chunks = chunks.map(|buckets| Arc::new(Chunk::of(buckets.iter().cloned())));
+        let chunks = buckets
+            .chunks(CHUNK_BUCKETS / 2)
+            .map(|buckets| Arc::new(Chunk::of(buckets.iter().cloned())));
         Ok(Self {
             chunks: Arc::new(chunks.collect()),
         })
@@ -76,10 +77,9 @@ impl Counts {
 
     /// The buckets, in order: the first key of each, and how many keys it holds.
     pub fn buckets(&self) -> impl Iterator<Item = Bucket> {
-        let chunks = self.chunks.iter();
-        chunks.flat_map(|chunk| {
-            let firsts = chunk.firsts.iter().map(Bytes::copy_from_slice);
-            firsts.zip(chunk.counts.iter().copied())
+        self.chunks.iter().flat_map(|chunk| {
+            let first_keys = chunk.first_keys.iter().map(Bytes::copy_from_slice);
+            first_keys.zip(chunk.counts.iter().copied())
         })
     }
 
@@ -122,23 +122,26 @@ impl Counts {
         end - self.count_before(self.find_bucket(lower))
     }
 
-    /// The live keys before `key`, whose bucket is at `place`.
-    fn rank<R: Read>(&self, rows: &R, place: BucketPosition, key: &[u8]) -> Result<u64, Error> {
-        let first = self.bucket(place).0;
-        Ok(self.count_before(place) + scan_count(rows, first, key)?)
+    /// The live keys before `key`, whose bucket is at `position`.
+    fn rank<R: Read>(&self, rows: &R, position: BucketPosition, key: &[u8]) -> Result<u64, Error> {
+        let first = self.bucket(position).0;
+        Ok(self.count_before(position) + scan_count(rows, first, key)?)
     }
 
-    /// The live keys before the bucket at `place`.
-    fn count_before(&self, place: BucketPosition) -> u64 {
-        let chunks = self.chunks[..place.chunk].iter().map(|chunk| chunk.keys);
-        let buckets = self.chunks[place.chunk].counts[..place.bucket].iter();
+    /// The live keys before the bucket at `position`.
+    fn count_before(&self, position: BucketPosition) -> u64 {
+        let chunks = self.chunks[..position.chunk].iter().map(|chunk| chunk.keys);
+        let buckets = self.chunks[position.chunk].counts[..position.bucket].iter();
         chunks.sum::<u64>() + buckets.map(|keys| u64::from(*keys)).sum::<u64>()
     }
 
     fn find_bucket(&self, key: &[u8]) -> BucketPosition {
-        let after = |chunk: &Arc<Chunk>| chunk.firsts.get(0) <= key;
-        let chunk = self.chunks.partition_point(after).saturating_sub(1);
-        let bucket = self.chunks[chunk].firsts.count_until(key);
+        let starts_at_or_before = |chunk: &Arc<Chunk>| chunk.first_keys.get(0) <= key;
+        let chunk = self
+            .chunks
+            .partition_point(starts_at_or_before)
+            .saturating_sub(1);
+        let bucket = self.chunks[chunk].first_keys.count_until(key);
         BucketPosition {
             chunk,
             bucket: bucket.saturating_sub(1),
@@ -146,22 +149,25 @@ impl Counts {
     }
 
     /// The place of the next bucket; `None` at the end.
-    fn next(&self, place: BucketPosition) -> Option<BucketPosition> {
-        if place.bucket + 1 < self.chunks[place.chunk].counts.len() {
+    fn next(&self, position: BucketPosition) -> Option<BucketPosition> {
+        if position.bucket + 1 < self.chunks[position.chunk].counts.len() {
             return Some(BucketPosition {
-                bucket: place.bucket + 1,
-                ..place
+                bucket: position.bucket + 1,
+                ..position
             });
         }
-        (place.chunk + 1 < self.chunks.len()).then_some(BucketPosition {
-            chunk: place.chunk + 1,
+        (position.chunk + 1 < self.chunks.len()).then_some(BucketPosition {
+            chunk: position.chunk + 1,
             bucket: 0,
         })
     }
 
-    fn bucket(&self, place: BucketPosition) -> (&[u8], u32) {
-        let chunk = &self.chunks[place.chunk];
-        (chunk.firsts.get(place.bucket), chunk.counts[place.bucket])
+    fn bucket(&self, position: BucketPosition) -> (&[u8], u32) {
+        let chunk = &self.chunks[position.chunk];
+        (
+            chunk.first_keys.get(position.bucket),
+            chunk.counts[position.bucket],
+        )
     }
 
     /// Whether `cached` shows that a key does not exist.
@@ -176,9 +182,15 @@ impl Counts {
             return Vec::new();
         }
         let places: Vec<_> = keys.iter().map(|key| self.find_bucket(key)).collect();
-        let buckets: Vec<_> = places.into_iter().map(|place| self.bucket(place)).collect();
+        let buckets: Vec<_> = places
+            .into_iter()
+            .map(|position| self.bucket(position))
+            .collect();
         let lists: Vec<_> = buckets.iter().map(|(first, _)| cached.get(first)).collect();
-        lists.iter().flatten().for_each(|list| list.load_ahead());
+        lists
+            .iter()
+            .flatten()
+            .for_each(|list| list.warm_cpu_cache());
         let mut lists = lists.into_iter();
         let mut is_absent = |key| lists.next().flatten().is_some_and(|list| list.lacks(key));
         keys.extract_if(.., |key| is_absent(key)).collect()
@@ -192,15 +204,16 @@ impl Counts {
         cached: &mut BucketKeys,
         key: &[u8],
     ) -> Result<(), Error> {
-        let place = self.find_bucket(key);
-        let (first, before) = self.bucket(place);
+        let position = self.find_bucket(key);
+        let (first, before) = self.bucket(position);
         cached.update(first, |list| list.add(key));
         let keys = before + 1;
         if keys <= BUCKET_KEYS {
-            self.set(place, keys, overlay);
+            self.set(position, keys, overlay);
             return Ok(());
         }
-        let end = self.next(place).map(|next| self.bucket(next).0);
+
+        let end = self.next(position).map(|next| self.bucket(next).0);
         let half = keys / 2;
         let rows = Overlaid { base, overlay };
         let list = match cached.take(first) {
@@ -211,8 +224,9 @@ impl Counts {
             Some(list) => split_list(cached, first, &list, half)?,
             None => nth_key(&rows, first, end, half)?,
         };
-        self.set(place, half, overlay);
-        self.insert(place, (middle, keys - half), overlay);
+
+        self.set(position, half, overlay);
+        self.insert(position, (middle, keys - half), overlay);
         Ok(())
     }
 
@@ -223,74 +237,75 @@ impl Counts {
         cached: &mut BucketKeys,
         key: &[u8],
     ) -> Result<(), Error> {
-        let place = self.find_bucket(key);
-        cached.update(self.bucket(place).0, |list| list.remove(key));
-        let keys = self.bucket(place).1.checked_sub(1).ok_or_else(|| {
+        let position = self.find_bucket(key);
+        cached.update(self.bucket(position).0, |list| list.remove(key));
+        let keys = self.bucket(position).1.checked_sub(1).ok_or_else(|| {
             Error::Damaged("a bucket of family count holds fewer keys than there are".to_owned())
         })?;
-        self.set(place, keys, overlay);
+        self.set(position, keys, overlay);
+
         if keys >= SPARSE_KEYS {
             return Ok(());
         }
-        if let Some(next) = self.next(place) {
+        if let Some(next) = self.next(position) {
             let joined = keys + self.bucket(next).1;
             if joined <= JOINED_KEYS {
                 let added = cached.take(self.bucket(next).0);
-                cached.update(self.bucket(place).0, |list| {
+                cached.update(self.bucket(position).0, |list| {
                     added.is_some_and(|added| added.iter().all(|key| list.add(key)))
                 });
                 self.remove(next, overlay);
-                self.set(place, joined, overlay);
+                self.set(position, joined, overlay);
             }
         }
         Ok(())
     }
 
-    fn chunk_mut(&mut self, at: usize) -> &mut Chunk {
-        Arc::make_mut(&mut Arc::make_mut(&mut self.chunks)[at])
+    fn chunk_mut(&mut self, index: usize) -> &mut Chunk {
+        Arc::make_mut(&mut Arc::make_mut(&mut self.chunks)[index])
     }
 
-    fn set(&mut self, place: BucketPosition, keys: u32, overlay: &mut Overlay) {
-        let chunk = self.chunk_mut(place.chunk);
-        let before = std::mem::replace(&mut chunk.counts[place.bucket], keys);
+    fn set(&mut self, position: BucketPosition, keys: u32, overlay: &mut Overlay) {
+        let chunk = self.chunk_mut(position.chunk);
+        let before = std::mem::replace(&mut chunk.counts[position.bucket], keys);
         chunk.keys = chunk.keys - u64::from(before) + u64::from(keys);
-        let first = chunk.firsts.get(place.bucket);
+        let first = chunk.first_keys.get(position.bucket);
         overlay.batch.put(Family::Count, first, encode(keys));
     }
 
-    fn insert(&mut self, behind: BucketPosition, (first, keys): Bucket, overlay: &mut Overlay) {
+    fn insert(&mut self, previous: BucketPosition, (first, keys): Bucket, overlay: &mut Overlay) {
         overlay.batch.put(Family::Count, &first, encode(keys));
-        let chunk = self.chunk_mut(behind.chunk);
+        let chunk = self.chunk_mut(previous.chunk);
         chunk.keys += u64::from(keys);
-        chunk.firsts = Arc::new(chunk.firsts.with(behind.bucket + 1, &first));
-        chunk.counts.insert(behind.bucket + 1, keys);
+        chunk.first_keys = Arc::new(chunk.first_keys.with(previous.bucket + 1, &first));
+        chunk.counts.insert(previous.bucket + 1, keys);
         if chunk.counts.len() > CHUNK_BUCKETS {
             let half = CHUNK_BUCKETS / 2;
-            let buckets = || chunk.firsts.iter().zip(chunk.counts.iter().copied());
+            let buckets = || chunk.first_keys.iter().zip(chunk.counts.iter().copied());
             let tail = Chunk::of(buckets().skip(half));
             *chunk = Chunk::of(buckets().take(half));
-            Arc::make_mut(&mut self.chunks).insert(behind.chunk + 1, Arc::new(tail));
+            Arc::make_mut(&mut self.chunks).insert(previous.chunk + 1, Arc::new(tail));
         }
     }
 
-    fn remove(&mut self, place: BucketPosition, overlay: &mut Overlay) {
-        let chunk = self.chunk_mut(place.chunk);
-        let first = chunk.firsts.get(place.bucket);
+    fn remove(&mut self, position: BucketPosition, overlay: &mut Overlay) {
+        let chunk = self.chunk_mut(position.chunk);
+        let first = chunk.first_keys.get(position.bucket);
         overlay.batch.delete(Family::Count, first);
-        chunk.firsts = Arc::new(chunk.firsts.without(place.bucket));
-        chunk.keys -= u64::from(chunk.counts.remove(place.bucket));
+        chunk.first_keys = Arc::new(chunk.first_keys.without(position.bucket));
+        chunk.keys -= u64::from(chunk.counts.remove(position.bucket));
         if chunk.counts.is_empty() {
-            Arc::make_mut(&mut self.chunks).remove(place.chunk);
+            Arc::make_mut(&mut self.chunks).remove(position.chunk);
         }
     }
 }
 
 impl Chunk {
     fn of<K: AsRef<[u8]>>(buckets: impl Iterator<Item = (K, u32)>) -> Self {
-        let (firsts, counts): (Vec<K>, Vec<u32>) = buckets.unzip();
+        let (first_keys, counts): (Vec<K>, Vec<u32>) = buckets.unzip();
         Self {
             keys: counts.iter().map(|keys| u64::from(*keys)).sum(),
-            firsts: Arc::new(firsts.into_iter().collect()),
+            first_keys: Arc::new(first_keys.into_iter().collect()),
             counts,
         }
     }
@@ -338,7 +353,8 @@ fn split_list(
     list: &KeyList,
     n: u32,
 ) -> Result<Bytes, Error> {
-    let (mut keys, n) = (list.iter().collect::<Vec<_>>(), n as usize);
+    let mut keys = list.iter().collect::<Vec<_>>();
+    let n = n as usize;
     if keys.len() <= n {
         return Err(missing_keys_error());
     }
@@ -386,10 +402,11 @@ mod tests {
     }
 
     #[test]
-    fn counts_are_those_of_a_set_through_growth_shrinking_and_restart() {
+    fn counts_match_a_set_across_restarts() {
         let engine = MemEngine::default();
         let mut counts = Counts::load(&engine).unwrap();
-        let (mut cached, mut spared) = (BucketKeys::default(), 0);
+        let mut cached = BucketKeys::default();
+        let mut known_absent = 0;
         let mut set = BTreeSet::new();
         let mut rng = StdRng::seed_from_u64(7);
         // Grows to where buckets and chunks have split, then shrinks to where they have joined.
@@ -400,7 +417,7 @@ mod tests {
                 let key = key(rng.random_range(0..80_000));
                 if counts.lacks(&cached, &key) {
                     assert!(!set.contains(&key));
-                    spared += 1;
+                    known_absent += 1;
                 }
                 if rng.random_bool(grow) {
                     if set.insert(key.clone()) {
@@ -417,10 +434,12 @@ mod tests {
                 }
             }
             engine.write(overlay.batch).unwrap();
+
             if round % 7 == 0 {
                 counts = Counts::load(&engine).unwrap();
             }
             assert_eq!(counts.total(), set.len() as u64);
+
             let mut live = set.iter().map(Vec::as_slice);
             for (first, keys) in counts.buckets() {
                 let keys: Vec<_> = live.by_ref().take(keys as usize).collect();
@@ -428,13 +447,17 @@ mod tests {
                     itertools::assert_equal(itertools::sorted(list.iter()), keys);
                 }
             }
-            let asked: Vec<_> = (0..100).map(|_| key(rng.random_range(0..80_000))).collect();
-            let mut asked: Vec<_> = asked.iter().map(Vec::as_slice).collect();
-            let expected = asked.iter().partition(|key| counts.lacks(&cached, key));
-            assert_eq!((counts.take_absent(&cached, &mut asked), asked), expected);
+
+            let sought: Vec<_> = (0..100).map(|_| key(rng.random_range(0..80_000))).collect();
+            let mut sought: Vec<_> = sought.iter().map(Vec::as_slice).collect();
+            let expected = sought.iter().partition(|key| counts.lacks(&cached, key));
+            assert_eq!((counts.take_absent(&cached, &mut sought), sought), expected);
+
             for _ in 0..5 {
-                let (a, b) = (rng.random_range(0..80_000), rng.random_range(0..80_000));
-                let (lower, upper) = (key(a), key(b));
+                let a = rng.random_range(0..80_000);
+                let b = rng.random_range(0..80_000);
+                let lower = key(a);
+                let upper = key(b);
                 let expected = if a < b {
                     set.range(lower.clone()..upper.clone()).count()
                 } else {
@@ -442,14 +465,18 @@ mod tests {
                 };
                 let counted = counts.count(&engine, &lower, Some(&upper)).unwrap();
                 assert_eq!(counted, expected as u64);
-                let most = counts.at_most(&lower, Some(&upper));
+                let upper_bound = counts.at_most(&lower, Some(&upper));
                 let surplus = 2 * u64::from(BUCKET_KEYS);
-                assert!((counted..=counted + surplus).contains(&most), "{most}");
+                assert!(
+                    (counted..=counted + surplus).contains(&upper_bound),
+                    "{upper_bound}"
+                );
                 let counted = counts.count(&engine, &lower, None).unwrap();
                 assert_eq!(counted, set.range(lower..).count() as u64);
             }
         }
-        assert!(spared > 10_000, "{spared}");
+
+        assert!(known_absent > 10_000, "{known_absent}");
         assert!(set.len() < 8000);
         let buckets = counts.buckets().count();
         assert!(buckets < 200, "{buckets} buckets for {} keys", set.len());

@@ -65,13 +65,3 @@ impl From<EngineError> for Error {
         Self::Engine(error)
     }
 }
-
-impl Error {
-    /// Whether it is a response to a client; otherwise the process must exit.
-    pub fn is_refusal(&self) -> bool {
-        !matches!(
-            self,
-            Self::Engine(_) | Self::Damaged(_) | Self::Foreign { .. }
-        )
-    }
-}

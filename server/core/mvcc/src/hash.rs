@@ -1,10 +1,10 @@
 //! HashKV: a CRC over the rows of family `key`, equal to etcd's on the same history.
 
 use crate::{
-    compaction::superseded_until,
+    compaction::find_superseded,
     engine::{Direction, Family, Read},
     error::Error,
-    reader::{Keys, decode_row_key},
+    reader::{KeyRange, decode_row_key},
     revision::{Revision, RowKey},
     store::View,
 };
@@ -79,26 +79,27 @@ impl<S: Read> View<S> {
             0 => self.hash_at(self.revision()),
             // As in etcd: no row is that old.
             ..0 => Ok(Hasher::new(self.compacted, revision).finish()),
-            at => self.hash_at(at),
+            _ => self.hash_at(revision),
         }
     }
 
-    fn hash_at(&self, at: i64) -> Result<KeyValueHash, Error> {
+    fn hash_at(&self, revision: i64) -> Result<KeyValueHash, Error> {
         let compacted = self.compacted;
-        // Up to the compacted revision, only rows that are alive at `at` count. If no key is alive, all rows that a
-        // finished compaction leaves count.
-        let any_alive = self.reader().count(Keys::new(b"", &[0]), at)? > 0;
-        let counts_until = if any_alive { at } else { compacted };
-        let gone = superseded_until(&self.snapshot, counts_until, compacted, drop)?;
-        let mut hasher = Hasher::new(compacted, at);
-        let upper = Revision::start(at + 1).encode();
+        // Up to the compacted revision, only rows that are alive at `revision` count. If no key is alive, all rows
+        // that a finished compaction leaves count.
+        let any_alive = self.reader().count(KeyRange::new(b"", &[0]), revision)? > 0;
+        let counts_until = if any_alive { revision } else { compacted };
+        let superseded = find_superseded(&self.snapshot, counts_until, compacted, drop)?;
+
+        let mut hasher = Hasher::new(compacted, revision);
+        let upper = Revision::start(revision + 1).encode();
         let mut cursor =
             self.snapshot
                 .scan(Family::Key, b"", Some(&upper), Direction::Ascending)?;
         while cursor.is_valid() {
             let row = decode_row_key(cursor.key())?;
-            let old = row.revision.main <= compacted;
-            if !(old && (row.tombstone || gone.contains(&row.revision))) {
+            let is_compacted = row.revision.main <= compacted;
+            if !(is_compacted && (row.tombstone || superseded.contains(&row.revision))) {
                 hasher.add(row, cursor.key(), cursor.value());
             }
             cursor.next()?;

@@ -48,7 +48,8 @@ impl<S: Read> View<S> {
             .snapshot
             .scan(Family::Key, &lower, None, Direction::Ascending)?;
         let mut events: Vec<(Revision, Event)> = Vec::new();
-        let (mut bytes, mut bytes_of_revision) = (0, 0);
+        let mut bytes = 0;
+        let mut bytes_of_revision = 0;
         while cursor.is_valid() {
             let row = decode_row_key(cursor.key())?;
             match events.last() {

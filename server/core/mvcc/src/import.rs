@@ -18,7 +18,7 @@ use crate::{
     engine::{Direction, Engine, Family, Read},
     error::Error,
     key_value::KeyValueRef,
-    newest::Newest,
+    newest::VersionInfo,
     revision::{Revision, RowKey},
     rows::{self, Counters, Superseded},
     store,
@@ -42,7 +42,7 @@ pub struct Import<'a, E: Engine> {
     /// The last row of a small bucket, whose keys must ascend.
     last: Option<(Family, Bytes)>,
     last_revision: Option<Revision>,
-    small: WriteBatch,
+    small_rows: WriteBatch,
     versions: Vec<Version>,
     bytes: usize,
     /// Rows of one batch.
@@ -51,7 +51,7 @@ pub struct Import<'a, E: Engine> {
 
 /// A row of family `key` that waits for its batch.
 struct Version {
-    at: RowKey,
+    row_key: RowKey,
     row: Bytes,
     value: Bytes,
     kv: KeyValue,
@@ -64,12 +64,13 @@ impl<'a, E: Engine> Import<'a, E> {
     /// # Errors
     /// An engine that is not empty, a row that etcd does not write, or an engine error.
     pub fn begin(engine: &'a E, meta: Vec<(Bytes, Bytes)>) -> Result<Self, Error> {
-        if let Some(family) = store::first_used(engine)? {
+        if let Some(family) = store::first_nonempty_family(engine)? {
             return Err(Error::Damaged(format!(
                 "family {} has rows: an import needs an empty engine",
                 family.name()
             )));
         }
+
         let mut import = Self {
             engine,
             meta: Vec::new(),
@@ -78,7 +79,7 @@ impl<'a, E: Engine> Import<'a, E> {
             counters: Counters::EMPTY,
             last: None,
             last_revision: None,
-            small: WriteBatch::default(),
+            small_rows: WriteBatch::default(),
             versions: Vec::new(),
             bytes: 0,
             batch_rows: BATCH_ROWS,
@@ -94,8 +95,8 @@ impl<'a, E: Engine> Import<'a, E> {
         self.check_ascending(Family::Meta, &key)?;
         let compaction = [rows::SCHEDULED_COMPACT, rows::FINISHED_COMPACT].contains(&&key[..]);
         if compaction {
-            let revision = RowKey::decode(&value).filter(|row| row.revision.main >= 0);
-            let revision = revision
+            let revision = RowKey::decode(&value)
+                .filter(|row| row.revision.main >= 0)
                 .ok_or_else(|| foreign_row_error(Family::Meta, &key, "its value is no revision"))?
                 .revision;
             self.compacted = self.compacted.max(revision.main);
@@ -103,7 +104,7 @@ impl<'a, E: Engine> Import<'a, E> {
                 self.finished = revision.main;
             }
         }
-        if is_own(Family::Meta, &key) {
+        if is_internal_row(Family::Meta, &key) {
             let reason = "etcd has no such row; export writes none of Cairn's own";
             return Err(foreign_row_error(Family::Meta, &key, reason));
         }
@@ -128,16 +129,16 @@ impl<'a, E: Engine> Import<'a, E> {
         }
         self.count_row(&key, &value);
         self.bytes += key.len() + value.len();
-        self.small.put(family, key, value);
-        if self.small.len() >= self.batch_rows || self.bytes >= BATCH_BYTES {
+        self.small_rows.put(family, key, value);
+        if self.small_rows.len() >= self.batch_rows || self.bytes >= BATCH_BYTES {
             self.write()?;
         }
         Ok(())
     }
 
     fn check_ascending(&mut self, family: Family, key: &Bytes) -> Result<(), Error> {
-        if let Some((of, last)) = &self.last
-            && *of == family
+        if let Some((last_family, last)) = &self.last
+            && *last_family == family
             && last >= key
         {
             return Err(foreign_row_error(family, key, "it is out of order"));
@@ -156,15 +157,20 @@ impl<'a, E: Engine> Import<'a, E> {
     /// # Errors
     /// A row that etcd does not write, or an engine error.
     pub fn version(&mut self, row: Bytes, value: Bytes) -> Result<(), Error> {
-        let (at, kv) = read_version(&row, &value, self.last_revision)?;
-        if self.last_revision.replace(at.revision).is_none() {
+        let (row_key, kv) = read_version(&row, &value, self.last_revision)?;
+        if self.last_revision.replace(row_key.revision).is_none() {
             // Keys look for their leases in the engine.
             self.write()?;
         }
         self.count_row(&row, &value);
-        self.counters.revision = self.counters.revision.max(at.revision.main);
+        self.counters.revision = self.counters.revision.max(row_key.revision.main);
         self.bytes += row.len() + value.len();
-        self.versions.push(Version { at, row, value, kv });
+        self.versions.push(Version {
+            row_key,
+            row,
+            value,
+            kv,
+        });
         if self.versions.len() >= self.batch_rows || self.bytes >= BATCH_BYTES {
             self.write()?;
         }
@@ -178,7 +184,7 @@ impl<'a, E: Engine> Import<'a, E> {
     /// An engine error.
     pub fn finish(mut self) -> Result<(), Error> {
         self.write()?;
-        self.count()?;
+        self.write_counts()?;
         let mut batch = WriteBatch::default();
         for (key, value) in self.meta {
             batch.put(Family::Meta, key, value);
@@ -194,15 +200,16 @@ impl<'a, E: Engine> Import<'a, E> {
 
     /// Writes the pending rows.
     fn write(&mut self) -> Result<(), Error> {
-        let small = std::mem::take(&mut self.small);
-        if !small.is_empty() {
-            self.engine.write(small)?;
+        let small_rows = std::mem::take(&mut self.small_rows);
+        if !small_rows.is_empty() {
+            self.engine.write(small_rows)?;
         }
         let versions = std::mem::take(&mut self.versions);
         self.bytes = 0;
         if versions.is_empty() {
             return Ok(());
         }
+
         let mut derived = DerivedRows {
             newest: newest(self.engine, &versions)?,
             leases: existing_leases(self.engine, &versions)?,
@@ -211,6 +218,7 @@ impl<'a, E: Engine> Import<'a, E> {
         for version in &versions {
             self.derive(&mut derived, version)?;
         }
+
         let mut batch = WriteBatch::default();
         for version in versions {
             batch.put(Family::Key, version.row, version.value);
@@ -222,17 +230,23 @@ impl<'a, E: Engine> Import<'a, E> {
     }
 
     fn derive(&self, derived: &mut DerivedRows, version: &Version) -> Result<(), Error> {
-        let Version { at, row, value, kv } = version;
-        let before = derived.newest.get(&kv.key).copied().flatten();
-        self.check(version, before.as_ref())?;
+        let Version {
+            row_key,
+            row,
+            value,
+            kv,
+        } = version;
+        let previous = derived.newest.get(&kv.key).copied().flatten();
+        self.check(version, previous.as_ref())?;
+
         // A tombstone without a predecessor is what an interrupted compaction has left of a key.
-        if at.revision.main > self.finished && (!at.tombstone || before.is_some()) {
-            let superseded = match &before {
-                Some(before) => Superseded {
-                    revision: before.revision,
-                    row_bytes: u32::try_from(rows::row_bytes(row.len(), before.length)).map_err(
+        if row_key.revision.main > self.finished && (!row_key.tombstone || previous.is_some()) {
+            let superseded = match &previous {
+                Some(previous) => Superseded {
+                    revision: previous.revision,
+                    row_bytes: u32::try_from(rows::row_bytes(row.len(), previous.length)).map_err(
                         |_| foreign_row_error(Family::Key, row, "its predecessor is beyond 4 GiB"),
-                    )? - u32::from(at.tombstone),
+                    )? - u32::from(row_key.tombstone),
                 },
                 None => Superseded {
                     revision: Revision::NONE,
@@ -240,59 +254,68 @@ impl<'a, E: Engine> Import<'a, E> {
                 },
             };
             derived.hist.push((
-                rows::hist_key(&kv.key, at.revision),
+                rows::hist_key(&kv.key, row_key.revision),
                 rows::encode_superseded(superseded),
             ));
         }
-        if let Some(before) = &before {
-            derived.attach(before.lease, &kv.key, false);
+
+        if let Some(previous) = &previous {
+            derived.attach(previous.lease, &kv.key, false);
         }
-        if !at.tombstone {
+        if !row_key.tombstone {
             derived.attach(kv.lease, &kv.key, true);
         }
-        let newest =
-            (!at.tombstone).then(|| Newest::of(at.revision, &KeyValueRef::of(kv), value.len()));
+
+        let newest = (!row_key.tombstone)
+            .then(|| VersionInfo::of(row_key.revision, &KeyValueRef::of(kv), value.len()));
         derived.newest.insert(kv.key.clone(), newest);
-        let cur = (!at.tombstone).then(|| rows::encode_cur(at.revision, kv, value));
+        let cur = (!row_key.tombstone).then(|| rows::encode_cur(row_key.revision, kv, value));
         derived.cur.insert(kv.key.clone(), cur);
         Ok(())
     }
 
     /// Checks a row against the previous version of its key.
-    fn check(&self, version: &Version, before: Option<&Newest>) -> Result<(), Error> {
-        let Version { at, row, kv, .. } = version;
-        let main = at.revision.main;
-        let wrong = |reason: &str| Err(foreign_row_error(Family::Key, row, reason));
+    fn check(&self, version: &Version, previous: Option<&VersionInfo>) -> Result<(), Error> {
+        let Version {
+            row_key, row, kv, ..
+        } = version;
+        let main = row_key.revision.main;
+        let refuse = |reason: &str| Err(foreign_row_error(Family::Key, row, reason));
+
         if main <= self.finished {
-            return match (at.tombstone, before) {
+            return match (row_key.tombstone, previous) {
                 (true, _) if main < self.finished => {
-                    wrong("a compaction that is finished takes such a tombstone")
+                    refuse("a compaction that is finished takes such a tombstone")
                 }
-                (_, Some(_)) => wrong("a compaction that is finished takes its predecessor"),
+                (_, Some(_)) => refuse("a compaction that is finished takes its predecessor"),
                 _ => Ok(()),
             };
         }
+
         if main <= self.compacted {
             // It is unknown which rows an interrupted compaction has deleted.
             return Ok(());
         }
-        match (at.tombstone, before) {
-            (true, None) => wrong("it deletes a key that is not there"),
+
+        match (row_key.tombstone, previous) {
+            (true, None) => refuse("it deletes a key that is not there"),
             (true, Some(_)) => Ok(()),
             (false, _) if version.value.is_empty() => Ok(()),
-            (false, before) if kv.version == before.map_or(0, |before| before.version) + 1 => {
+            (false, previous)
+                if kv.version == previous.map_or(0, |previous| previous.version) + 1 =>
+            {
                 Ok(())
             }
-            _ => wrong(&format!(
+            _ => refuse(&format!(
                 "it is version {} of its key, and the one before is {}",
                 kv.version,
-                before.map_or(0, |before| before.version)
+                previous.map_or(0, |previous| previous.version)
             )),
         }
     }
 
     /// Cuts the live keys into the buckets of family `count`.
-    fn count(&self) -> Result<(), Error> {
+    fn write_counts(&self) -> Result<(), Error> {
         let mut batch = WriteBatch::default();
         let mut cur = self
             .engine
@@ -321,7 +344,7 @@ impl<'a, E: Engine> Import<'a, E> {
 #[derive(Default)]
 struct DerivedRows {
     /// The newest version of each key of the batch; `None` of one that is not there.
-    newest: FxHashMap<Bytes, Option<Newest>>,
+    newest: FxHashMap<Bytes, Option<VersionInfo>>,
     /// Those of the batch's leases that exist.
     leases: FxHashSet<i64>,
     cur: FxHashMap<Bytes, Option<Vec<u8>>>,
@@ -333,7 +356,8 @@ impl DerivedRows {
     /// As in etcd, a key is not attached to a lease that does not exist.
     fn attach(&mut self, lease: i64, key: &[u8], attached: bool) {
         if lease != 0 && (!attached || self.leases.contains(&lease)) {
-            self.attached.insert(rows::lease_item(lease, key), attached);
+            self.attached
+                .insert(rows::lease_attachment_key(lease, key), attached);
         }
     }
 
@@ -361,12 +385,12 @@ impl DerivedRows {
 fn newest<R: Read>(
     rows: &R,
     versions: &[Version],
-) -> Result<FxHashMap<Bytes, Option<Newest>>, Error> {
+) -> Result<FxHashMap<Bytes, Option<VersionInfo>>, Error> {
     let keys: FxHashSet<&Bytes> = versions.iter().map(|version| &version.kv.key).collect();
     let mut keys: Vec<&Bytes> = keys.into_iter().collect();
     keys.sort_unstable();
     let sought: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-    let found = Newest::read_all(rows, &sought)?;
+    let found = VersionInfo::read_all(rows, &sought)?;
     Ok(keys.into_iter().cloned().zip(found).collect())
 }
 
@@ -384,7 +408,7 @@ fn existing_leases<R: Read>(rows: &R, versions: &[Version]) -> Result<FxHashSet<
 }
 
 /// Whether a row of one of etcd's families is Cairn's own, which no etcd may see.
-pub fn is_own(family: Family, key: &[u8]) -> bool {
+pub fn is_internal_row(family: Family, key: &[u8]) -> bool {
     family == Family::Meta && key == rows::COUNTERS_KEY
 }
 
@@ -397,24 +421,24 @@ pub fn read_version(
     value: &Bytes,
     last: Option<Revision>,
 ) -> Result<(RowKey, KeyValue), Error> {
-    let wrong = |reason: &str| Err(foreign_row_error(Family::Key, row, reason));
-    let Some(at) = RowKey::decode(row) else {
-        return wrong("it is no revision");
+    let refuse = |reason: &str| Err(foreign_row_error(Family::Key, row, reason));
+    let Some(row_key) = RowKey::decode(row) else {
+        return refuse("it is no revision");
     };
-    if at.revision.main < 1 || at.revision.sub < 0 {
-        return wrong("no change has such a revision");
+    if row_key.revision.main < 1 || row_key.revision.sub < 0 {
+        return refuse("no change has such a revision");
     }
-    if last.is_some_and(|last| last >= at.revision) {
-        return wrong("it is out of order");
+    if last.is_some_and(|last| last >= row_key.revision) {
+        return refuse("it is out of order");
     }
     let Ok(kv) = decode(value) else {
-        return wrong("its value is no KeyValue");
+        return refuse("its value is no KeyValue");
     };
     // An empty row is what `etcdutl snapshot restore --bump-revision` leaves.
-    if !at.tombstone && !value.is_empty() && kv.mod_revision != at.revision.main {
-        return wrong(&format!("its KeyValue is of revision {}", kv.mod_revision));
+    if !row_key.tombstone && !value.is_empty() && kv.mod_revision != row_key.revision.main {
+        return refuse(&format!("its KeyValue is of revision {}", kv.mod_revision));
     }
-    Ok((at, kv))
+    Ok((row_key, kv))
 }
 
 fn decode(value: &Bytes) -> Result<KeyValue, prost::DecodeError> {
@@ -440,7 +464,7 @@ mod tests {
     use super::*;
     use crate::{MemEngine, Store};
 
-    const UNTIL: i64 = 5;
+    const COMPACTED: i64 = 5;
 
     fn revision(main: i64) -> Bytes {
         Revision::start(main).encode()
@@ -451,8 +475,10 @@ mod tests {
             (rows::FINISHED_COMPACT, finished),
             (rows::SCHEDULED_COMPACT, scheduled),
         ];
-        let rows = rows.into_iter().filter(|(_, at)| *at > 0);
-        rows.map(|(key, at)| (key.into(), revision(at))).collect()
+        rows.into_iter()
+            .filter(|(_, main)| *main > 0)
+            .map(|(key, main)| (key.into(), revision(main)))
+            .collect()
     }
 
     fn put(main: i64, version: i64) -> (Bytes, Bytes) {
@@ -485,69 +511,90 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_no_etcd_leaves_are_named() {
+    fn invalid_key_rows_are_refused_with_reason() {
         let raw = |key: &'static [u8], value: &'static [u8]| (key.into(), value.into());
-        let check = |compactions: (i64, i64), rows: Vec<(Bytes, Bytes)>, says: &str| {
+
+        // `compactions` are the finished and the scheduled revision. An empty `expected` means success.
+        let check = |compactions: (i64, i64), rows: Vec<(Bytes, Bytes)>, expected: &str| {
             let imported = imported(meta(compactions.0, compactions.1), rows);
-            match (imported, says) {
+            match (imported, expected) {
                 (Ok(_), "") => {}
-                (Ok(_), says) => panic!("imported in spite of {says:?}"),
-                (Err(error), says) => {
+                (Ok(_), expected) => panic!("imported in spite of {expected:?}"),
+                (Err(error), expected) => {
                     let text = error.to_string();
-                    assert!(!says.is_empty() && text.contains(says), "{text}");
+                    assert!(!expected.is_empty() && text.contains(expected), "{text}");
                     assert!(text.contains("bucket key"), "{text}");
                 }
             }
         };
-        let fine = (0, 0);
+
+        let uncompacted = (0, 0);
         check(
-            fine,
+            uncompacted,
             vec![put(2, 1), put(3, 2), tombstone(4), put(5, 1)],
             "",
         );
-        check(fine, vec![raw(b"k", b"")], "\"k\" of bucket key");
-        check(fine, vec![put(0, 1)], "no change has such a revision");
-        check(fine, vec![put(3, 1), put(2, 1)], "out of order");
-        check(fine, vec![put(3, 1), tombstone(3)], "out of order");
-        check(fine, vec![(revision(2), "k".into())], "no KeyValue");
-        let wrong = vec![(revision(3), put(2, 1).1)];
-        check(fine, wrong, "its KeyValue is of revision 2");
-        check(fine, vec![put(2, 3)], "version 3 of its key");
-        check(fine, vec![put(2, 1), put(3, 1)], "the one before is 1");
-        check(fine, vec![tombstone(2)], "not there");
-        // What is compacted away need not be there; what is compacted must not.
-        let done = (UNTIL, UNTIL);
-        check(done, vec![put(3, 7), put(7, 8)], "");
-        check(done, vec![tombstone(UNTIL), put(7, 1)], "");
-        check(done, vec![tombstone(UNTIL - 1)], "takes such a tombstone");
-        check(done, vec![put(3, 7), put(4, 8)], "takes its predecessor");
+        check(uncompacted, vec![raw(b"k", b"")], "\"k\" of bucket key");
         check(
-            done,
-            vec![put(3, 7), tombstone(UNTIL)],
+            uncompacted,
+            vec![put(0, 1)],
+            "no change has such a revision",
+        );
+        check(uncompacted, vec![put(3, 1), put(2, 1)], "out of order");
+        check(uncompacted, vec![put(3, 1), tombstone(3)], "out of order");
+        check(uncompacted, vec![(revision(2), "k".into())], "no KeyValue");
+        let mismatched = vec![(revision(3), put(2, 1).1)];
+        check(uncompacted, mismatched, "its KeyValue is of revision 2");
+        check(uncompacted, vec![put(2, 3)], "version 3 of its key");
+        check(
+            uncompacted,
+            vec![put(2, 1), put(3, 1)],
+            "the one before is 1",
+        );
+        check(uncompacted, vec![tombstone(2)], "not there");
+
+        // What is compacted away need not be there; what is compacted must not.
+        let finished = (COMPACTED, COMPACTED);
+        check(finished, vec![put(3, 7), put(7, 8)], "");
+        check(finished, vec![tombstone(COMPACTED), put(7, 1)], "");
+        check(
+            finished,
+            vec![tombstone(COMPACTED - 1)],
+            "takes such a tombstone",
+        );
+        check(
+            finished,
+            vec![put(3, 7), put(4, 8)],
             "takes its predecessor",
         );
-        // What an interrupted compaction leaves may lack what was before.
-        let begun = (1, UNTIL);
-        check(begun, vec![put(3, 7), put(4, 8), put(7, 9)], "");
-        check(begun, vec![tombstone(3), put(4, 1), put(7, 2)], "");
         check(
-            begun,
-            vec![tombstone(UNTIL), put(7, 2)],
+            finished,
+            vec![put(3, 7), tombstone(COMPACTED)],
+            "takes its predecessor",
+        );
+
+        // What an interrupted compaction leaves may lack what was before.
+        let interrupted = (1, COMPACTED);
+        check(interrupted, vec![put(3, 7), put(4, 8), put(7, 9)], "");
+        check(interrupted, vec![tombstone(3), put(4, 1), put(7, 2)], "");
+        check(
+            interrupted,
+            vec![tombstone(COMPACTED), put(7, 2)],
             "the one before is 0",
         );
     }
 
     #[test]
-    fn small_buckets_are_checked_too() {
+    fn invalid_small_bucket_rows_are_refused() {
         let engine = MemEngine::default();
         let row = |key: &'static str| (Bytes::from(key), Bytes::new());
-        for (meta, says) in [
+        for (meta, expected) in [
             (vec![row("b"), row("a")], "\"a\" of bucket meta"),
             (vec![row("scheduledCompactRev")], "its value is no revision"),
             (vec![row("cairn_store")], "export writes none"),
         ] {
             let error = Import::begin(&engine, meta).err().unwrap().to_string();
-            assert!(error.contains(says), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
         let mut import = Import::begin(&engine, vec![]).unwrap();
         let (key, value) = row("a");
@@ -565,7 +612,8 @@ mod tests {
     }
 
     #[test]
-    fn the_revision_is_that_of_the_last_row_or_compaction() {
+    fn revision_follows_last_row_or_compaction() {
+        // The finished and the scheduled compaction, the rows, and the expected revision.
         let check = |finished, scheduled, rows, revision| {
             let engine = imported(meta(finished, scheduled), rows).unwrap();
             let view = Store::open(engine).unwrap().view();
@@ -581,7 +629,7 @@ mod tests {
 
     /// `etcdutl snapshot restore --bump-revision` leaves an empty row at the new revision.
     #[test]
-    fn a_restored_database_with_a_raised_revision_is_taken() {
+    fn bumped_revision_is_imported() {
         let bumped = (revision(1000), Bytes::new());
         let rows = vec![put(2, 1), bumped, put(1001, 2)];
         let engine = imported(meta(-1, 1000), rows).unwrap();
@@ -608,12 +656,13 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_attached_to_leases_that_exist() {
+    fn keys_attach_only_to_existing_leases() {
         let engine = MemEngine::default();
         let mut import = Import::begin(&engine, vec![]).unwrap();
         let lease = rows::lease_key(7);
         import.row(Family::Lease, lease, Bytes::new()).unwrap();
         import.batch_rows = 2;
+
         let put = |main: i64, key: &str, version, lease| {
             let kv = KeyValue {
                 key: Bytes::copy_from_slice(key.as_bytes()),
@@ -624,6 +673,8 @@ mod tests {
             };
             (revision(main), Bytes::from(kv.encode_to_vec()))
         };
+
+        // Revision, key, version and lease. Only lease 7 exists.
         for (key, value) in [
             put(2, "a", 1, 7),
             put(3, "b", 1, 7),
@@ -637,13 +688,14 @@ mod tests {
             import.version(key, value).unwrap();
         }
         import.finish().unwrap();
+
         let view = Store::open(Arc::new(engine)).unwrap().view();
         assert_eq!(view.lease_keys(7).unwrap(), ["a", "d"]);
         assert!(view.lease_keys(8).unwrap().is_empty());
     }
 
     #[test]
-    fn many_keys_are_counted() {
+    fn import_counts_many_keys() {
         let engine = Arc::new(MemEngine::default());
         let mut import = Import::begin(&*engine, vec![]).unwrap();
         let keys = 3000;

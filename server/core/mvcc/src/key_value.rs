@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_are_those_of_the_generated_type() {
+    fn encoding_matches_generated_type() {
         let mut rng = StdRng::seed_from_u64(1);
         for _ in 0..2000 {
             let edges = [0, 1, 127, 128, 16_384, -1, i64::MIN, i64::MAX, rng.random()];

@@ -22,7 +22,8 @@ pub struct Layered<S> {
 
 impl<S> Layered<S> {
     fn find(&self, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
-        let (mut newest_first, lookup) = (self.batches.iter().rev(), Lookup::of(key));
+        let mut newest_first = self.batches.iter().rev();
+        let lookup = Lookup::of(key);
         let row = newest_first.find_map(|batch| batch.find(family, lookup))?;
         Some(row.map(Bytes::copy_from_slice))
     }
@@ -36,11 +37,17 @@ impl<S: Read> Read for Layered<S> {
 
     fn multi_get(&self, family: Family, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
         let changed: Vec<_> = keys.iter().map(|key| self.find(family, key)).collect();
-        let unchanged = keys.iter().zip(&changed).filter(|(_, row)| row.is_none());
-        let unchanged: Vec<&[u8]> = unchanged.map(|(key, _)| *key).collect();
+        let unchanged: Vec<&[u8]> = keys
+            .iter()
+            .zip(&changed)
+            .filter(|(_, row)| row.is_none())
+            .map(|(key, _)| *key)
+            .collect();
         let mut stored = self.base.multi_get(family, &unchanged)?.into_iter();
-        let rows = changed.into_iter();
-        Ok(rows.map(|row| row.or_else(|| stored.next())?).collect())
+        Ok(changed
+            .into_iter()
+            .map(|row| row.or_else(|| stored.next())?)
+            .collect())
     }
 
     fn scan<'a>(
@@ -81,9 +88,14 @@ fn changes_in_range<'a>(
     });
     // Collected, because the result must not borrow the bounds.
     let runs: Vec<_> = runs.collect();
-    let merged = runs.into_iter().kmerge_by(move |(a, of_a), (b, of_b)| {
-        direction.compare(a.0, b.0).then(of_b.cmp(of_a)).is_lt()
-    });
+    let merged = runs
+        .into_iter()
+        .kmerge_by(move |(a, batch_a), (b, batch_b)| {
+            direction
+                .compare(a.0, b.0)
+                .then(batch_b.cmp(batch_a))
+                .is_lt()
+        });
     merged.map(|(row, _)| row).dedup_by(|a, b| a.0 == b.0)
 }
 

@@ -54,7 +54,7 @@ pub use error::Error;
 pub use event::{Event, EventKind, RevisionEvents};
 pub use hash::KeyValueHash;
 pub use history::HistoryPiece;
-pub use import::{Import, is_own, read_version};
+pub use import::{Import, is_internal_row, read_version};
 pub use layers::{Layered, last_changes};
 pub use mem::{MemEngine, MemSnapshot};
 pub use revision::{Revision, RowKey};

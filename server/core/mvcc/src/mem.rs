@@ -54,7 +54,8 @@ impl MemSnapshot {
     fn apply(&mut self, batch: &WriteBatch) {
         for (family, rows) in Family::ALL.into_iter().zip(&mut self.families) {
             for (key, value) in batch.range(family, b"", None) {
-                let (rows, key) = (Arc::make_mut(rows), Bytes::copy_from_slice(key));
+                let rows = Arc::make_mut(rows);
+                let key = Bytes::copy_from_slice(key);
                 match value {
                     Some(value) => rows.insert(key, Bytes::copy_from_slice(value)),
                     None => rows.remove(&key),
@@ -64,8 +65,10 @@ impl MemSnapshot {
     }
 
     fn bytes(&self) -> u64 {
-        let rows = self.families.iter().flat_map(|rows| rows.iter());
-        rows.map(|(key, value)| (key.len() + value.len()) as u64)
+        self.families
+            .iter()
+            .flat_map(|rows| rows.iter())
+            .map(|(key, value)| (key.len() + value.len()) as u64)
             .sum()
     }
 }
@@ -90,38 +93,38 @@ impl Read for MemSnapshot {
 /// Rows are cloned as they pass: they share their bytes.
 struct MemCursor<'a> {
     rows: Box<dyn Iterator<Item = Row> + 'a>,
-    at: Option<Row>,
+    current: Option<Row>,
 }
 
 impl<'a> MemCursor<'a> {
     fn boxed(mut rows: Box<dyn Iterator<Item = Row> + 'a>) -> Box<dyn Cursor + 'a> {
-        let at = rows.next();
-        Box::new(Self { rows, at })
+        let current = rows.next();
+        Box::new(Self { rows, current })
     }
 }
 
 impl Cursor for MemCursor<'_> {
     fn is_valid(&self) -> bool {
-        self.at.is_some()
+        self.current.is_some()
     }
 
     fn key(&self) -> &[u8] {
-        self.at.as_ref().map_or(&[], |(key, _)| key)
+        self.current.as_ref().map_or(&[], |(key, _)| key)
     }
 
     fn value(&self) -> &[u8] {
-        self.at.as_ref().map_or(&[], |(_, value)| value)
+        self.current.as_ref().map_or(&[], |(_, value)| value)
     }
 
     fn next(&mut self) -> Result<(), EngineError> {
-        self.at = self.rows.next();
+        self.current = self.rows.next();
         Ok(())
     }
 }
 
 #[derive(Debug, Default)]
 struct State {
-    now: MemSnapshot,
+    latest: MemSnapshot,
     durable: MemSnapshot,
     /// The batches since the last flush, in order. A crash may lose any number of them from the end.
     unflushed: Vec<Arc<WriteBatch>>,
@@ -168,7 +171,7 @@ impl MemEngine {
         }
         Self {
             state: RwLock::new(State {
-                now: durable.clone(),
+                latest: durable.clone(),
                 durable,
                 unflushed: Vec::new(),
             }),
@@ -178,7 +181,7 @@ impl MemEngine {
 
 impl Read for MemEngine {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.state.read().now.get(family, key)
+        self.state.read().latest.get(family, key)
     }
 
     fn scan<'a>(
@@ -190,7 +193,10 @@ impl Read for MemEngine {
     ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
         // A scan of the engine is a scan of its state at this moment, as RocksDB's iterators are.
         let state = self.state.read();
-        let rows: Vec<_> = state.now.range(family, lower, upper, direction).collect();
+        let rows: Vec<_> = state
+            .latest
+            .range(family, lower, upper, direction)
+            .collect();
         Ok(MemCursor::boxed(Box::new(rows.into_iter())))
     }
 }
@@ -199,19 +205,20 @@ impl Engine for MemEngine {
     type Snapshot = MemSnapshot;
 
     fn snapshot(&self) -> Result<MemSnapshot, EngineError> {
-        Ok(self.state.read().now.clone())
+        Ok(self.state.read().latest.clone())
     }
 
     fn write(&self, batch: impl Into<Arc<WriteBatch>>) -> Result<(), EngineError> {
-        let (batch, mut state) = (batch.into(), self.state.write());
-        state.now.apply(&batch);
+        let batch = batch.into();
+        let mut state = self.state.write();
+        state.latest.apply(&batch);
         state.unflushed.push(batch);
         Ok(())
     }
 
     fn flush_all(&self, _wait: bool) -> Result<(), EngineError> {
         let mut state = self.state.write();
-        state.durable = state.now.clone();
+        state.durable = state.latest.clone();
         state.unflushed.clear();
         Ok(())
     }
@@ -222,8 +229,11 @@ impl Engine for MemEngine {
 
     fn unflushed_bytes(&self) -> u64 {
         let state = self.state.read();
-        let batches = state.unflushed.iter();
-        batches.map(|batch| batch.bytes().len() as u64).sum()
+        state
+            .unflushed
+            .iter()
+            .map(|batch| batch.bytes().len() as u64)
+            .sum()
     }
 
     fn disk_bytes(&self) -> u64 {
@@ -260,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn the_engine_in_memory_conforms_whatever_a_crash_leaves() {
+    fn memory_engine_conforms_after_any_crash() {
         for kept in 0..4 {
             conformance::check(&mut InMemory { kept });
         }
@@ -269,7 +279,7 @@ mod tests {
     /// The suite must notice an engine that loses a flushed batch, or it proves nothing.
     #[test]
     #[should_panic(expected = "lost a flushed batch")]
-    fn the_suite_notices_a_lost_flush() {
+    fn suite_detects_a_lost_flush() {
         struct Forgetful;
         impl Bench for Forgetful {
             type Engine = MemEngine;
@@ -286,7 +296,7 @@ mod tests {
     /// It must notice a torn batch too.
     #[test]
     #[should_panic(expected = "a part of a batch")]
-    fn the_suite_notices_a_torn_batch() {
+    fn suite_detects_a_torn_batch() {
         struct Tearing;
         impl Bench for Tearing {
             type Engine = MemEngine;

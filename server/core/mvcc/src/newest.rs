@@ -33,14 +33,14 @@ const KEYS_PER_READ: usize = if cfg!(test) { 3 } else { 256 };
 const VALUES_PER_READ: usize = if cfg!(test) { 2 } else { 8 };
 
 /// A record has these numbers, two bytes with the length of its key, and the key.
-const NUMBERS: usize = 6;
-const KEY_AT: usize = NUMBERS * 8 + 2;
+const NUMBER_FIELDS: usize = 6;
+const KEY_OFFSET: usize = NUMBER_FIELDS * 8 + 2;
 /// A slot without a record. No record begins at the last byte.
 const EMPTY: u32 = u32::MAX;
 
 /// The newest version of a key, without key and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Newest {
+pub(crate) struct VersionInfo {
     pub revision: Revision,
     pub create_revision: i64,
     pub version: i64,
@@ -49,7 +49,7 @@ pub(crate) struct Newest {
     pub length: usize,
 }
 
-impl Newest {
+impl VersionInfo {
     pub fn of(revision: Revision, kv: &KeyValueRef<'_>, length: usize) -> Self {
         Self {
             revision,
@@ -62,30 +62,33 @@ impl Newest {
 
     /// Reads the newest version of each key; `None` for a key that does not exist.
     pub fn read_all<R: Read>(rows: &R, keys: &[&[u8]]) -> Result<Vec<Option<Self>>, Error> {
-        let mut all = Vec::with_capacity(keys.len());
+        let mut versions = Vec::with_capacity(keys.len());
         // Only family `key` has the length of a long value.
-        let mut long = Vec::new();
+        let mut long_values = Vec::new();
         for keys in keys.chunks(KEYS_PER_READ) {
             for row in rows.multi_get(Family::Cur, keys)? {
                 let current = row.map(rows::decode_cur).transpose()?;
-                all.push(current.map(|of| {
-                    if of.encoded.is_none() {
-                        long.push((all.len(), of.revision));
+                versions.push(current.map(|current| {
+                    if current.encoded.is_none() {
+                        long_values.push((versions.len(), current.revision));
                     }
-                    let length = of.encoded.map_or(0, |encoded| encoded.len());
-                    Self::of(of.revision, &KeyValueRef::of(&of.kv), length)
+                    let length = current.encoded.map_or(0, |encoded| encoded.len());
+                    Self::of(current.revision, &KeyValueRef::of(&current.kv), length)
                 }));
             }
         }
-        for long in long.chunks(VALUES_PER_READ) {
-            let keys: Vec<_> = long.iter().map(|(_, revision)| revision.encode()).collect();
+        for chunk in long_values.chunks(VALUES_PER_READ) {
+            let keys: Vec<_> = chunk
+                .iter()
+                .map(|(_, revision)| revision.encode())
+                .collect();
             let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-            for ((at, revision), row) in long.iter().zip(rows.multi_get(Family::Key, &keys)?) {
+            for ((index, revision), row) in chunk.iter().zip(rows.multi_get(Family::Key, &keys)?) {
                 let length = row.ok_or_else(|| missing_row_error(*revision))?.len();
-                all[*at] = all[*at].map(|newest| Self { length, ..newest });
+                versions[*index] = versions[*index].map(|newest| Self { length, ..newest });
             }
         }
-        Ok(all)
+        Ok(versions)
     }
 
     pub fn to_key_value(self) -> KeyValue {
@@ -99,24 +102,24 @@ impl Newest {
     }
 }
 
-/// Every change of a key must be passed to [`NewestCache::set`].
+/// Every change of a key must be passed to [`VersionCache::set`].
 #[derive(Debug, Default)]
-pub(crate) struct NewestCache {
+pub(crate) struct VersionCache {
     records: Vec<u8>,
     count: usize,
     /// Its length is a power of two, and at least twice `count`.
     slots: Vec<u32>,
 }
 
-impl NewestCache {
+impl VersionCache {
     /// `None` if the key is not cached, and `Some(None)` if it does not exist.
-    pub fn get(&self, key: &[u8]) -> Option<Option<Newest>> {
+    pub fn get(&self, key: &[u8]) -> Option<Option<VersionInfo>> {
         let record = &self.records[self.find(key).ok()?..];
         let (numbers, _) = record.as_chunks();
         let [main, sub, create_revision, version, lease, length] =
-            std::array::from_fn(|at| i64::from_ne_bytes(numbers[at]));
+            std::array::from_fn(|index| i64::from_ne_bytes(numbers[index]));
         let revision = Revision { main, sub };
-        Some((revision != Revision::NONE).then_some(Newest {
+        Some((revision != Revision::NONE).then_some(VersionInfo {
             revision,
             create_revision,
             version,
@@ -126,7 +129,7 @@ impl NewestCache {
     }
 
     /// Records the newest version of a key, or that it was deleted.
-    pub fn set(&mut self, key: &[u8], newest: Option<Newest>) {
+    pub fn set(&mut self, key: &[u8], newest: Option<VersionInfo>) {
         let position = match self.find(key) {
             Ok(position) => position,
             // Most deleted keys do not come back.
@@ -136,7 +139,7 @@ impl NewestCache {
         self.write(position, newest);
     }
 
-    /// Caches those of `keys` that it lacks. `rows` must have all changes that were passed to [`NewestCache::set`].
+    /// Caches those of `keys` that it lacks. `rows` must have all changes that were passed to [`VersionCache::set`].
     /// They are not read for the keys that `take_absent` takes.
     pub fn fill<'a, R: Read>(
         &mut self,
@@ -144,10 +147,10 @@ impl NewestCache {
         mut keys: Vec<&'a [u8]>,
         take_absent: impl FnOnce(&mut Vec<&'a [u8]>) -> Vec<&'a [u8]>,
     ) -> Result<(), Error> {
-        self.load_ahead(&keys);
+        self.warm_cpu_cache(&keys);
         keys.retain(|key| key.len() <= MAX_KEY_BYTES && self.find(key).is_err());
         let absent = take_absent(&mut keys);
-        let read = keys.iter().zip(Newest::read_all(rows, &keys)?);
+        let read = keys.iter().zip(VersionInfo::read_all(rows, &keys)?);
         for (key, newest) in read.chain(absent.iter().map(|key| (key, None))) {
             let position = self.find(key).unwrap_or_else(|_| self.add(key));
             self.write(position, newest);
@@ -157,26 +160,37 @@ impl NewestCache {
 
     /// Brings the slots of `keys` into the processor's caches, and then their records. The loads of each pass do not depend
     /// on each other, so the processor waits for all of them at once.
-    fn load_ahead(&self, keys: &[&[u8]]) {
+    fn warm_cpu_cache(&self, keys: &[&[u8]]) {
         let mask = self.slots.len().saturating_sub(1);
         let hashes: Vec<_> = keys.iter().map(|key| hash_and_tag(key).0 & mask).collect();
-        let slots = || hashes.iter().filter_map(|at| self.slots.get(*at).copied());
+        let slots = || {
+            hashes
+                .iter()
+                .filter_map(|index| self.slots.get(*index).copied())
+        };
         black_box(slots().fold(0, BitOr::bitor));
-        let ends = slots().flat_map(|slot| [0, KEY_AT].map(|at| position_of(slot) + at));
+        let ends = slots().flat_map(|slot| [0, KEY_OFFSET].map(|index| position_of(slot) + index));
         black_box(
-            ends.filter_map(|at| self.records.get(at))
+            ends.filter_map(|index| self.records.get(index))
                 .fold(0, u8::bitor),
         );
     }
 
-    fn write(&mut self, position: usize, newest: Option<Newest>) {
-        let numbers = newest.map_or([0; NUMBERS], |of| {
-            let Revision { main, sub } = of.revision;
-            let length = of.length as i64;
-            [main, sub, of.create_revision, of.version, of.lease, length]
+    fn write(&mut self, position: usize, newest: Option<VersionInfo>) {
+        let numbers = newest.map_or([0; NUMBER_FIELDS], |info| {
+            let Revision { main, sub } = info.revision;
+            let length = info.length as i64;
+            [
+                main,
+                sub,
+                info.create_revision,
+                info.version,
+                info.lease,
+                length,
+            ]
         });
         let bytes = numbers.map(i64::to_ne_bytes);
-        self.records[position..][..NUMBERS * 8].copy_from_slice(bytes.as_flattened());
+        self.records[position..][..NUMBER_FIELDS * 8].copy_from_slice(bytes.as_flattened());
     }
 
     /// The position of a key's record, or else the slot for it.
@@ -186,11 +200,11 @@ impl NewestCache {
         if self.slots.is_empty() {
             return Err(0);
         }
-        for at in (0..PROBES).map(slot_at) {
-            let slot = self.slots[at];
+        for index in (0..PROBES).map(slot_at) {
+            let slot = self.slots[index];
             let position = position_of(slot);
             if slot == EMPTY {
-                return Err(at);
+                return Err(index);
             } else if slot >> POSITION_BITS == tag && self.key_at(position) == key {
                 return Ok(position);
             }
@@ -200,20 +214,20 @@ impl NewestCache {
 
     fn key_at(&self, position: usize) -> &[u8] {
         let record = &self.records[position..];
-        let length = u16::from_ne_bytes([record[KEY_AT - 2], record[KEY_AT - 1]]);
-        &record[KEY_AT..][..usize::from(length)]
+        let length = u16::from_ne_bytes([record[KEY_OFFSET - 2], record[KEY_OFFSET - 1]]);
+        &record[KEY_OFFSET..][..usize::from(length)]
     }
 
     /// Adds a record, and returns its position.
     fn add(&mut self, key: &[u8]) -> usize {
-        if self.records.len() + KEY_AT + key.len() > MAX_BYTES {
+        if self.records.len() + KEY_OFFSET + key.len() > MAX_BYTES {
             self.rebuild(self.slots.len(), MAX_BYTES / 2);
         }
         if self.count * 2 >= self.slots.len() {
             self.rebuild((self.slots.len() * 2).max(MIN_SLOTS), 0);
         }
         let position = self.records.len();
-        self.records.extend_from_slice(&[0; NUMBERS * 8]);
+        self.records.extend_from_slice(&[0; NUMBER_FIELDS * 8]);
         let length = key.len() as u16;
         self.records.extend_from_slice(&length.to_ne_bytes());
         self.records.extend_from_slice(key);
@@ -242,8 +256,8 @@ impl NewestCache {
     fn link(&mut self, position: usize) {
         self.count += 1;
         let key = self.key_at(position);
-        if let Err(at) = self.find(key) {
-            self.slots[at] = hash_and_tag(key).1 << POSITION_BITS | position as u32;
+        if let Err(index) = self.find(key) {
+            self.slots[index] = hash_and_tag(key).1 << POSITION_BITS | position as u32;
         }
     }
 }
@@ -266,9 +280,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_cache_keeps_its_newer_records() {
-        let mut cache = NewestCache::default();
-        let newest = Newest::of(Revision::start(2), &KeyValueRef::default(), 0);
+    fn full_cache_keeps_newer_records() {
+        let mut cache = VersionCache::default();
+        let newest = VersionInfo::of(Revision::start(2), &KeyValueRef::default(), 0);
         for last in 0..=u8::MAX {
             cache.set(&[last], Some(newest));
             // Some are evicted by collisions.
@@ -279,11 +293,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cached_is_never_stale() {
+    fn cached_versions_are_never_stale() {
         let mut rng = StdRng::seed_from_u64(1);
-        let (mut hits, mut misses) = (0, 0);
+        let mut hits = 0;
+        let mut misses = 0;
         for _ in 0..200 {
-            let (mut cache, mut model) = (NewestCache::default(), HashMap::new());
+            let mut cache = VersionCache::default();
+            let mut model = HashMap::new();
             for main in 1..300 {
                 let key = vec![rng.random_range(0..15); rng.random_range(0..5)];
                 match cache.get(&key) {
@@ -293,7 +309,7 @@ mod tests {
                     }
                     None => misses += 1,
                 }
-                let newest = rng.random_bool(0.8).then(|| Newest {
+                let newest = rng.random_bool(0.8).then(|| VersionInfo {
                     revision: Revision { main, sub: 3 },
                     create_revision: rng.random(),
                     version: rng.random(),

@@ -69,7 +69,9 @@ impl<R: Read> Read for Overlaid<'_, R> {
         if upper.is_some_and(|upper| upper <= lower) {
             return Ok(base);
         }
-        let (lower, upper) = (lower.to_vec(), upper.map(<[u8]>::to_vec));
+
+        let lower = lower.to_vec();
+        let upper = upper.map(<[u8]>::to_vec);
         let mut passed = None;
         // Each step searches again, so that the index is not borrowed while the caller reads other rows.
         let changes = std::iter::from_fn(move || {
@@ -107,16 +109,19 @@ mod tests {
             batch.put(Family::Cur, key, "old");
         }
         engine.write(batch).unwrap();
+
         let mut overlay = Overlay::default();
         overlay.batch.put(Family::Cur, "a", "new");
         overlay.batch.put(Family::Cur, "d", "new");
         overlay.batch.delete(Family::Cur, "f");
         overlay.batch.delete(Family::Cur, "g");
         overlay.batch.put(Family::Cur, "h", "new");
+
         let read = Overlaid {
             base: &engine,
             overlay: &overlay,
         };
+
         let check = |lower: &str, upper: Option<&str>, expected: &str| {
             let upper = upper.map(str::as_bytes);
             let mut rows = Vec::new();
@@ -140,6 +145,7 @@ mod tests {
             }
             assert_eq!(rows, [expected, expected], "{lower} {upper:?}");
         };
+
         check("", None, "a=new b=old d=new h=new");
         check("b", Some("d"), "b=old");
         check("c", Some("h"), "d=new");

@@ -23,7 +23,7 @@ use crate::{
     counts::Counts,
     engine::{Cursor, Direction, Family, Read},
     error::Error,
-    newest::NewestCache,
+    newest::VersionCache,
     revision::{Revision, RowKey},
     rows::{self, Current},
 };
@@ -44,7 +44,7 @@ const RECENT_REVISIONS: i64 = 4096;
 
 /// A range of keys as etcd's requests give it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Keys<'a> {
+pub(crate) struct KeyRange<'a> {
     pub lower: &'a [u8],
     /// The end of the range; `None` for all keys from `lower` on.
     pub upper: Option<&'a [u8]>,
@@ -52,7 +52,7 @@ pub(crate) struct Keys<'a> {
     pub single: bool,
 }
 
-impl<'a> Keys<'a> {
+impl<'a> KeyRange<'a> {
     /// An empty end means the key alone, one zero byte all keys from it on.
     pub fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
         Self {
@@ -81,28 +81,28 @@ pub(crate) enum ScanOutput {
 
 /// How many bytes one read may return, and how many rows it fetches at once.
 #[derive(Debug)]
-pub(crate) struct Allowance {
-    left: Cell<usize>,
+pub(crate) struct ReadBudget {
+    remaining: Cell<usize>,
     fetch_rows: Cell<usize>,
 }
 
-impl Allowance {
+impl ReadBudget {
     /// An allowance of `bytes` bytes of rows.
     pub fn new(bytes: usize) -> Self {
         Self {
-            left: Cell::new(bytes),
+            remaining: Cell::new(bytes),
             fetch_rows: Cell::new(FIRST_FETCH_ROWS),
         }
     }
 
     /// The bytes that are not spent yet.
-    pub fn left(&self) -> usize {
-        self.left.get()
+    pub fn remaining(&self) -> usize {
+        self.remaining.get()
     }
 
     pub fn spend(&self, bytes: usize) -> Result<(), Error> {
-        let left = self.left.get().checked_sub(bytes);
-        self.left.set(left.ok_or(Error::TooLong)?);
+        let remaining = self.remaining.get().checked_sub(bytes);
+        self.remaining.set(remaining.ok_or(Error::TooLong)?);
         Ok(())
     }
 
@@ -119,7 +119,7 @@ impl Allowance {
     }
 }
 
-impl Default for Allowance {
+impl Default for ReadBudget {
     /// No limit.
     fn default() -> Self {
         Self::new(usize::MAX)
@@ -131,20 +131,22 @@ pub(crate) struct Reader<'a, R> {
     pub rows: &'a R,
     pub counts: &'a Counts,
     /// The writer's cache.
-    pub newest: Option<&'a NewestCache>,
+    pub newest: Option<&'a VersionCache>,
     /// The newest revision in the state.
     pub revision: i64,
     /// The compacted revision; -1 before the first compaction.
     pub compacted: i64,
     /// What may be read.
-    pub allowance: Allowance,
+    pub budget: ReadBudget,
 }
 
 impl<R: Read> Reader<'_, R> {
     /// The newest version of a key, as `cur` has it.
     pub fn current(&self, key: &[u8]) -> Result<Option<Current>, Error> {
-        let row = self.rows.get(Family::Cur, key)?;
-        row.map(rows::decode_cur).transpose()
+        self.rows
+            .get(Family::Cur, key)?
+            .map(rows::decode_cur)
+            .transpose()
     }
 
     /// The encoded KeyValue of a version.
@@ -165,7 +167,7 @@ impl<R: Read> Reader<'_, R> {
     /// a time, and spends no allowance.
     pub fn visit_current(
         &self,
-        keys: Keys<'_>,
+        keys: KeyRange<'_>,
         mut visit: impl FnMut(Current) -> Result<bool, Error>,
     ) -> Result<(), Error> {
         if keys.single {
@@ -183,33 +185,36 @@ impl<R: Read> Reader<'_, R> {
 
     /// Answers a range.
     pub fn range(&self, r: &RangeRequest) -> Result<RangeResponse, Error> {
-        let at = self.resolve_revision(r.revision)?;
-        let keys = Keys::new(&r.key, &r.range_end);
+        let revision = self.resolve_revision(r.revision)?;
+        let keys = KeyRange::new(&r.key, &r.range_end);
         let mut response = RangeResponse {
             header: self.header(),
             ..RangeResponse::default()
         };
         if r.count_only {
-            response.count = self.count(keys, at)? as i64;
+            response.count = self.count(keys, revision)? as i64;
             return Ok(response);
         }
-        let want = if r.keys_only && r.sort_target() != SortTarget::Value {
+
+        let output = if r.keys_only && r.sort_target() != SortTarget::Value {
             ScanOutput::Index
         } else {
             ScanOutput::Values
         };
         let read = read_limit(r);
-        let mut kvs = self.collect(keys, at, read, want)?;
+        let mut kvs = self.collect(keys, revision, read, output)?;
         response.count = match read {
-            Some(read) if kvs.len() >= read => self.count(keys, at)? as i64,
+            Some(read) if kvs.len() >= read => self.count(keys, revision)? as i64,
             _ => kvs.len() as i64,
         };
+
         filter(r, &mut kvs);
         sort(r, &mut kvs);
         if r.limit > 0 && kvs.len() as u64 > r.limit as u64 {
             kvs.truncate(r.limit as usize);
             response.more = true;
         }
+
         if r.keys_only {
             // The lease is kept, although etcd 3.7.3 omits it: a client would otherwise conclude that the key has no
             // lease.
@@ -228,16 +233,16 @@ impl<R: Read> Reader<'_, R> {
         if r.count_only || r.keys_only || is_filtered(r) || !by_key {
             return Ok(self.range(r)?.into());
         }
-        let at = self.resolve_revision(r.revision)?;
-        let keys = Keys::new(&r.key, &r.range_end);
+        let revision = self.resolve_revision(r.revision)?;
+        let keys = KeyRange::new(&r.key, &r.range_end);
         let limit = limit(r);
         let mut found = Encoded::new(self, keys, limit);
-        let more = self.walk(keys, at, limit, &mut found)?;
+        let more = self.walk(keys, revision, limit, &mut found)?;
         let kvs = found.finish()?;
         Ok(framed::RangeResponse {
             header: self.header(),
             count: if more {
-                self.count(keys, at)? as i64
+                self.count(keys, revision)? as i64
             } else {
                 kvs.count() as i64
             },
@@ -254,31 +259,31 @@ impl<R: Read> Reader<'_, R> {
     }
 
     /// The revision that a request means.
-    fn resolve_revision(&self, revision: i64) -> Result<i64, Error> {
-        if revision > self.revision {
+    fn resolve_revision(&self, requested: i64) -> Result<i64, Error> {
+        if requested > self.revision {
             return Err(Error::FutureRevision);
         }
-        let at = if revision <= 0 {
+        let revision = if requested <= 0 {
             self.revision
         } else {
-            revision
+            requested
         };
-        if at < self.compacted {
+        if revision < self.compacted {
             return Err(Error::Compacted);
         }
-        Ok(at)
+        Ok(revision)
     }
 
     /// The keys of a range at a readable revision, at most `limit`, in the order of keys.
     pub fn collect(
         &self,
-        keys: Keys<'_>,
-        at: i64,
+        keys: KeyRange<'_>,
+        revision: i64,
         limit: Option<usize>,
-        want: ScanOutput,
+        output: ScanOutput,
     ) -> Result<Vec<KeyValue>, Error> {
-        let mut found = Decoded::new(want);
-        self.walk(keys, at, limit, &mut found)?;
+        let mut found = Decoded::new(output);
+        self.walk(keys, revision, limit, &mut found)?;
         self.fetch(found)
     }
 
@@ -286,30 +291,30 @@ impl<R: Read> Reader<'_, R> {
     /// there are more.
     fn walk(
         &self,
-        keys: Keys<'_>,
-        at: i64,
+        keys: KeyRange<'_>,
+        revision: i64,
         limit: Option<usize>,
         sink: &mut impl Sink,
     ) -> Result<bool, Error> {
         if keys.single {
-            self.walk_one(keys.lower, at, sink)?;
+            self.walk_one(keys.lower, revision, sink)?;
             return Ok(false);
         }
         let limit = limit.unwrap_or(usize::MAX);
-        if at >= self.revision {
+        if revision >= self.revision {
             self.walk_current(keys, limit, sink)
         } else {
-            self.walk_old(keys, at, limit, sink)
+            self.walk_old(keys, revision, limit, sink)
         }
     }
 
-    fn walk_one(&self, key: &[u8], at: i64, sink: &mut impl Sink) -> Result<(), Error> {
-        if at < self.revision {
-            let behind = rows::hist_key(key, Revision::start(at + 1));
+    fn walk_one(&self, key: &[u8], revision: i64, sink: &mut impl Sink) -> Result<(), Error> {
+        if revision < self.revision {
+            let start = rows::hist_key(key, Revision::start(revision + 1));
             let end = rows::hist_end(key);
             let hist = self
                 .rows
-                .scan(Family::Hist, &behind, Some(&end), Direction::Ascending)?;
+                .scan(Family::Hist, &start, Some(&end), Direction::Ascending)?;
             if hist.is_valid() {
                 let superseded = rows::decode_superseded(hist.value())?.revision;
                 if superseded != Revision::NONE {
@@ -326,7 +331,7 @@ impl<R: Read> Reader<'_, R> {
 
     fn walk_current(
         &self,
-        keys: Keys<'_>,
+        keys: KeyRange<'_>,
         limit: usize,
         sink: &mut impl Sink,
     ) -> Result<bool, Error> {
@@ -347,15 +352,15 @@ impl<R: Read> Reader<'_, R> {
 
     fn walk_old(
         &self,
-        keys: Keys<'_>,
-        at: i64,
+        keys: KeyRange<'_>,
+        revision: i64,
         limit: usize,
         sink: &mut impl Sink,
     ) -> Result<bool, Error> {
         let mut cur = self
             .rows
             .scan(Family::Cur, keys.lower, keys.upper, Direction::Ascending)?;
-        let mut hist = Changes::open(self.rows, keys, at)?;
+        let mut hist = ChangedKeys::open(self.rows, keys, revision)?;
         let mut found = 0;
         loop {
             let superseded = match (hist.change(), cur.is_valid()) {
@@ -373,6 +378,7 @@ impl<R: Read> Reader<'_, R> {
                 }
                 _ => None,
             };
+
             if found == limit {
                 return Ok(true);
             }
@@ -390,35 +396,35 @@ impl<R: Read> Reader<'_, R> {
     /// Passes the cursor's current row of `cur` to a sink.
     fn emit_current(&self, cur: &dyn Cursor, sink: &mut impl Sink) -> Result<(), Error> {
         let row = cur.value();
-        self.allowance.spend(row.len())?;
-        sink.current(Row::Lent(row))
+        self.budget.spend(row.len())?;
+        sink.current(Row::Borrowed(row))
     }
 
     /// How many keys of the range there are at a readable revision.
-    pub fn count(&self, keys: Keys<'_>, at: i64) -> Result<u64, Error> {
+    pub fn count(&self, keys: KeyRange<'_>, revision: i64) -> Result<u64, Error> {
         if keys.single {
-            return Ok(self.collect(keys, at, None, ScanOutput::Index)?.len() as u64);
+            return Ok(self.collect(keys, revision, None, ScanOutput::Index)?.len() as u64);
         }
-        let now = self.counts.count(self.rows, keys.lower, keys.upper)?;
-        if at >= self.revision {
-            return Ok(now);
+        let current = self.counts.count(self.rows, keys.lower, keys.upper)?;
+        if revision >= self.revision {
+            return Ok(current);
         }
-        let growth = if self.revision - at <= RECENT_REVISIONS {
-            self.recent_growth(keys, at)?
+        let growth = if self.revision - revision <= RECENT_REVISIONS {
+            self.recent_growth(keys, revision)?
         } else {
-            self.growth_from_history(keys, at)?
+            self.growth_from_history(keys, revision)?
         };
-        u64::try_from(now as i64 - growth)
+        u64::try_from(current as i64 - growth)
             .map_err(|_| Error::Damaged("history has more creations than keys".to_owned()))
     }
 
     /// Keys of the range created minus keys deleted after a revision, computed from the changes since.
-    fn recent_growth(&self, keys: Keys<'_>, at: i64) -> Result<i64, Error> {
+    fn recent_growth(&self, keys: KeyRange<'_>, revision: i64) -> Result<i64, Error> {
         let mut growth = 0;
-        let behind = Revision::start(at + 1).encode();
+        let start = Revision::start(revision + 1).encode();
         let mut rows = self
             .rows
-            .scan(Family::Key, &behind, None, Direction::Ascending)?;
+            .scan(Family::Key, &start, None, Direction::Ascending)?;
         while rows.is_valid() {
             let row = decode_row_key(rows.key())?;
             let kv = decode_kv(rows.value())?;
@@ -435,13 +441,13 @@ impl<R: Read> Reader<'_, R> {
     }
 
     /// The same from the history of the range.
-    fn growth_from_history(&self, keys: Keys<'_>, at: i64) -> Result<i64, Error> {
+    fn growth_from_history(&self, keys: KeyRange<'_>, revision: i64) -> Result<i64, Error> {
         let mut growth = 0;
-        let mut hist = Changes::open(self.rows, keys, at)?;
+        let mut hist = ChangedKeys::open(self.rows, keys, revision)?;
         while let Some((key, superseded)) = hist.change() {
-            let was = i64::from(superseded != Revision::NONE);
-            let is = i64::from(self.rows.get(Family::Cur, key)?.is_some());
-            growth += is - was;
+            let existed = i64::from(superseded != Revision::NONE);
+            let exists = i64::from(self.rows.get(Family::Cur, key)?.is_some());
+            growth += exists - existed;
             hist.advance()?;
         }
         Ok(growth)
@@ -450,9 +456,9 @@ impl<R: Read> Reader<'_, R> {
     /// Fetches the values that the walk left out.
     fn fetch(&self, found: Decoded) -> Result<Vec<KeyValue>, Error> {
         let Decoded {
-            mut kvs, absent, ..
+            mut kvs, unread, ..
         } = found;
-        for batch in absent.chunks(FETCH_ROWS) {
+        for batch in unread.chunks(FETCH_ROWS) {
             let rows = self.versions(batch.iter().map(|(_, revision)| *revision))?;
             for ((index, _), row) in batch.iter().zip(rows) {
                 kvs[*index] = decode_kv(&row)?;
@@ -462,18 +468,18 @@ impl<R: Read> Reader<'_, R> {
     }
 
     /// Rows of family `key` that must be there.
-    pub fn versions(&self, of: impl Iterator<Item = Revision>) -> Result<Vec<Bytes>, Error> {
-        let of: Vec<Revision> = of.collect();
-        let mut versions = Vec::with_capacity(of.len());
-        let mut rest = &of[..];
+    pub fn versions(&self, revisions: impl Iterator<Item = Revision>) -> Result<Vec<Bytes>, Error> {
+        let revisions: Vec<Revision> = revisions.collect();
+        let mut versions = Vec::with_capacity(revisions.len());
+        let mut rest = &revisions[..];
         while !rest.is_empty() {
-            let (now, later) = rest.split_at(self.allowance.fetch_rows.get().min(rest.len()));
+            let (chunk, later) = rest.split_at(self.budget.fetch_rows.get().min(rest.len()));
             rest = later;
-            let keys: Vec<Bytes> = now.iter().map(|revision| revision.encode()).collect();
+            let keys: Vec<Bytes> = chunk.iter().map(|revision| revision.encode()).collect();
             let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
             let rows = self.rows.multi_get(Family::Key, &keys)?;
-            self.allowance.spend_on_rows(&rows)?;
-            for (revision, row) in now.iter().zip(rows) {
+            self.budget.spend_on_rows(&rows)?;
+            for (revision, row) in chunk.iter().zip(rows) {
                 versions.push(row.ok_or_else(|| missing_row_error(*revision))?);
             }
         }
@@ -484,7 +490,7 @@ impl<R: Read> Reader<'_, R> {
 /// A row of family `cur`.
 enum Row<'a> {
     Owned(Bytes),
-    Lent(&'a [u8]),
+    Borrowed(&'a [u8]),
 }
 
 /// Takes the versions that [`Reader::walk`] finds.
@@ -497,18 +503,18 @@ trait Sink {
 
 /// Collects decoded versions.
 struct Decoded {
-    want: ScanOutput,
+    output: ScanOutput,
     kvs: Vec<KeyValue>,
     /// Places in `kvs` whose version is still to be read from family `key`.
-    absent: Vec<(usize, Revision)>,
+    unread: Vec<(usize, Revision)>,
 }
 
 impl Decoded {
-    fn new(want: ScanOutput) -> Self {
+    fn new(output: ScanOutput) -> Self {
         Self {
-            want,
+            output,
             kvs: Vec::new(),
-            absent: Vec::new(),
+            unread: Vec::new(),
         }
     }
 }
@@ -517,17 +523,17 @@ impl Sink for Decoded {
     fn current(&mut self, row: Row<'_>) -> Result<(), Error> {
         let current = rows::decode_cur(match row {
             Row::Owned(row) => row,
-            Row::Lent(row) => Bytes::copy_from_slice(row),
+            Row::Borrowed(row) => Bytes::copy_from_slice(row),
         })?;
-        if current.encoded.is_none() && self.want == ScanOutput::Values {
-            self.absent.push((self.kvs.len(), current.revision));
+        if current.encoded.is_none() && self.output == ScanOutput::Values {
+            self.unread.push((self.kvs.len(), current.revision));
         }
         self.kvs.push(current.kv);
         Ok(())
     }
 
     fn add_superseded(&mut self, revision: Revision) -> Result<(), Error> {
-        self.absent.push((self.kvs.len(), revision));
+        self.unread.push((self.kvs.len(), revision));
         self.kvs.push(KeyValue::default());
         Ok(())
     }
@@ -536,35 +542,35 @@ impl Sink for Decoded {
 /// Collects versions in their wire format.
 struct Encoded<'a, R> {
     reader: &'a Reader<'a, R>,
-    keys: Keys<'a>,
+    keys: KeyRange<'a>,
     limit: Option<usize>,
     gather: framed::GatherKeyValues,
     /// Versions that wait for a read from family `key`: the first needs one, and the others keep their order after it.
-    waiting: Vec<PendingVersion>,
+    pending: Vec<PendingVersion>,
 }
 
 /// A version that cannot be added to the response yet.
 enum PendingVersion {
     /// Its KeyValue.
-    Here(Bytes),
+    Loaded(Bytes),
     /// Its place in family `key`.
-    Absent(Revision),
+    Unread(Revision),
 }
 
 impl<'a, R: Read> Encoded<'a, R> {
-    fn new(reader: &'a Reader<'a, R>, keys: Keys<'a>, limit: Option<usize>) -> Self {
+    fn new(reader: &'a Reader<'a, R>, keys: KeyRange<'a>, limit: Option<usize>) -> Self {
         Self {
             reader,
             keys,
             limit,
             gather: framed::GatherKeyValues::default(),
-            waiting: Vec::new(),
+            pending: Vec::new(),
         }
     }
 
-    fn wait(&mut self, version: PendingVersion) -> Result<(), Error> {
-        self.waiting.push(version);
-        if self.waiting.len() >= FETCH_ROWS {
+    fn defer(&mut self, version: PendingVersion) -> Result<(), Error> {
+        self.pending.push(version);
+        if self.pending.len() >= FETCH_ROWS {
             self.fetch()?;
         }
         Ok(())
@@ -572,34 +578,35 @@ impl<'a, R: Read> Encoded<'a, R> {
 
     /// Reads the absent versions, and adds all waiting ones to the response.
     fn fetch(&mut self) -> Result<(), Error> {
-        let absent = self.waiting.iter().filter_map(|version| match version {
-            PendingVersion::Here(_) => None,
-            PendingVersion::Absent(revision) => Some(*revision),
+        let unread = self.pending.iter().filter_map(|version| match version {
+            PendingVersion::Loaded(_) => None,
+            PendingVersion::Unread(revision) => Some(*revision),
         });
-        let mut fetched = self.reader.versions(absent)?.into_iter();
-        for version in std::mem::take(&mut self.waiting) {
+        let mut fetched = self.reader.versions(unread)?.into_iter();
+        for version in std::mem::take(&mut self.pending) {
             let encoded = match version {
-                PendingVersion::Here(encoded) => Some(encoded),
-                PendingVersion::Absent(_) => fetched.next(),
+                PendingVersion::Loaded(encoded) => Some(encoded),
+                PendingVersion::Unread(_) => fetched.next(),
             };
             if let Some(encoded) = encoded {
-                self.take(&encoded);
+                self.push(&encoded);
             }
         }
         Ok(())
     }
 
-    fn take(&mut self, encoded: &[u8]) {
+    fn push(&mut self, encoded: &[u8]) {
         self.gather.push(encoded);
         // Estimates the size of a list from its first rows. Growing in steps would copy it again.
         if self.gather.count() == SAMPLE_ROWS {
             let keys = self.reader.counts.at_most(self.keys.lower, self.keys.upper);
-            let keys = usize::try_from(keys).unwrap_or(usize::MAX);
-            let keys = keys.min(self.limit.unwrap_or(usize::MAX));
+            let keys = usize::try_from(keys)
+                .unwrap_or(usize::MAX)
+                .min(self.limit.unwrap_or(usize::MAX));
             // Later rows may be a little longer.
             let row = self.gather.byte_len().div_ceil(SAMPLE_ROWS - 1);
-            let whole = row.saturating_mul(keys);
-            let more = whole.saturating_sub(self.gather.byte_len());
+            let estimate = row.saturating_mul(keys);
+            let more = estimate.saturating_sub(self.gather.byte_len());
             self.gather.reserve(more.min(MAX_RESERVE_BYTES));
         }
     }
@@ -614,37 +621,39 @@ impl<R: Read> Sink for Encoded<'_, R> {
     fn current(&mut self, row: Row<'_>) -> Result<(), Error> {
         let row = match &row {
             Row::Owned(row) => &row[..],
-            Row::Lent(row) => row,
+            Row::Borrowed(row) => row,
         };
         match rows::split_cur(row)? {
-            (_, Some(encoded)) if self.waiting.is_empty() => {
-                self.take(encoded);
+            (_, Some(encoded)) if self.pending.is_empty() => {
+                self.push(encoded);
                 Ok(())
             }
-            (_, Some(encoded)) => self.wait(PendingVersion::Here(Bytes::copy_from_slice(encoded))),
-            (revision, None) => self.wait(PendingVersion::Absent(revision)),
+            (_, Some(encoded)) => {
+                self.defer(PendingVersion::Loaded(Bytes::copy_from_slice(encoded)))
+            }
+            (revision, None) => self.defer(PendingVersion::Unread(revision)),
         }
     }
 
     fn add_superseded(&mut self, revision: Revision) -> Result<(), Error> {
-        self.wait(PendingVersion::Absent(revision))
+        self.defer(PendingVersion::Unread(revision))
     }
 }
 
 /// The keys of a range that changed after a revision, each with the version that its first such change superseded.
-struct Changes<'a> {
+struct ChangedKeys<'a> {
     cursor: Box<dyn Cursor + 'a>,
-    at: i64,
+    revision: i64,
     change: Option<(Vec<u8>, Revision)>,
 }
 
-impl<'a> Changes<'a> {
-    fn open<R: Read>(rows: &'a R, keys: Keys<'_>, at: i64) -> Result<Self, Error> {
+impl<'a> ChangedKeys<'a> {
+    fn open<R: Read>(rows: &'a R, keys: KeyRange<'_>, revision: i64) -> Result<Self, Error> {
         let lower = rows::hist_prefix(keys.lower);
         let upper = keys.upper.map(rows::hist_prefix);
         let mut changes = Self {
             cursor: rows.scan(Family::Hist, &lower, upper.as_deref(), Direction::Ascending)?,
-            at,
+            revision,
             change: None,
         };
         changes.advance()?;
@@ -652,16 +661,18 @@ impl<'a> Changes<'a> {
     }
 
     fn change(&self) -> Option<(&Vec<u8>, Revision)> {
-        self.change.as_ref().map(|(key, at)| (key, *at))
+        self.change.as_ref().map(|(key, revision)| (key, *revision))
     }
 
     /// To the next changed key.
     fn advance(&mut self) -> Result<(), Error> {
-        let passed = self.change.take();
+        let previous = self.change.take();
         while self.cursor.is_valid() {
             let (key, superseding) = rows::decode_hist_key(self.cursor.key())?;
-            let same = passed.as_ref().is_some_and(|(passed, _)| *passed == key);
-            if !same && superseding.main > self.at {
+            let is_same_key = previous
+                .as_ref()
+                .is_some_and(|(previous, _)| *previous == key);
+            if !is_same_key && superseding.main > self.revision {
                 let superseded = rows::decode_superseded(self.cursor.value())?;
                 self.change = Some((key, superseded.revision));
                 return Ok(());

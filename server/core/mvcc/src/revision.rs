@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_key_has_etcds_bytes() {
+    fn row_key_has_etcds_bytes() {
         let check = |main, sub, tombstone, expected: &[u8]| {
             let key = RowKey {
                 revision: Revision { main, sub },
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_row_key_is_refused() {
+    fn malformed_row_keys_are_refused() {
         for bytes in [
             &b""[..],
             b"\0\0\0\0\0\0\0\x02",

@@ -8,7 +8,7 @@ use crate::{error::Error, key_value::KeyValueRef, revision::Revision};
 
 /// An encoded KeyValue of up to this many bytes is also stored in `cur`, so that a list reads one family. A longer one
 /// is stored there without its value, which is read from `key`.
-pub(crate) const WHOLE_BYTES: usize = 1024;
+pub(crate) const MAX_INLINE_BYTES: usize = 1024;
 
 /// What a row costs in etcd's database besides its key and value: the element header of a page.
 pub(crate) const ROW_OVERHEAD: i64 = 16;
@@ -22,7 +22,7 @@ pub(crate) const FINISHED_COMPACT: &[u8] = b"finishedCompactRev";
 
 /// A tag and the main and sub revision precede the KeyValue.
 const CUR_HEAD: usize = 17;
-const WHOLE: u8 = 1;
+const WITH_VALUE: u8 = 1;
 const WITHOUT_VALUE: u8 = 2;
 
 /// The bytes of a row in etcd's database.
@@ -42,16 +42,16 @@ pub(crate) struct Current {
 
 /// What precedes a KeyValue of `length` bytes in its row of family `cur`.
 pub(crate) fn write_cur_head(out: &mut Vec<u8>, revision: Revision, length: usize) {
-    let is_whole = length <= WHOLE_BYTES;
-    out.push(if is_whole { WHOLE } else { WITHOUT_VALUE });
+    let is_inline = length <= MAX_INLINE_BYTES;
+    out.push(if is_inline { WITH_VALUE } else { WITHOUT_VALUE });
     out.extend_from_slice(&revision.to_pair());
 }
 
 /// Makes the row of family `cur` for a KeyValue and its encoding.
 pub(crate) fn encode_cur(revision: Revision, kv: &KeyValue, encoded: &[u8]) -> Vec<u8> {
-    let mut row = Vec::with_capacity(CUR_HEAD + encoded.len().min(WHOLE_BYTES));
+    let mut row = Vec::with_capacity(CUR_HEAD + encoded.len().min(MAX_INLINE_BYTES));
     write_cur_head(&mut row, revision, encoded.len());
-    if encoded.len() <= WHOLE_BYTES {
+    if encoded.len() <= MAX_INLINE_BYTES {
         row.extend_from_slice(encoded);
     } else {
         KeyValueRef::of(kv).without_value().write(&mut row);
@@ -62,10 +62,12 @@ pub(crate) fn encode_cur(revision: Revision, kv: &KeyValue, encoded: &[u8]) -> V
 /// Splits a row of family `cur` into its revision and, if the row holds all of it, its KeyValue as family `key` has it.
 pub(crate) fn split_cur(row: &[u8]) -> Result<(Revision, Option<&[u8]>), Error> {
     let damaged = || Error::Damaged(format!("a row of family cur: {row:02x?}"));
-    let revision = row.get(1..).and_then(Revision::from_pair);
-    let revision = revision.ok_or_else(damaged)?;
+    let revision = row
+        .get(1..)
+        .and_then(Revision::from_pair)
+        .ok_or_else(damaged)?;
     match row[0] {
-        WHOLE => Ok((revision, Some(&row[CUR_HEAD..]))),
+        WITH_VALUE => Ok((revision, Some(&row[CUR_HEAD..]))),
         WITHOUT_VALUE => Ok((revision, None)),
         _ => Err(damaged()),
     }
@@ -73,15 +75,15 @@ pub(crate) fn split_cur(row: &[u8]) -> Result<(Revision, Option<&[u8]>), Error> 
 
 /// Reads a row of family `cur`.
 pub(crate) fn decode_cur(row: Bytes) -> Result<Current, Error> {
-    let (revision, whole) = split_cur(&row)?;
-    let is_whole = whole.is_some();
+    let (revision, inline) = split_cur(&row)?;
+    let is_inline = inline.is_some();
     let encoded = row.slice(CUR_HEAD..);
     let kv = KeyValue::decode(encoded.clone())
         .map_err(|_| Error::Damaged(format!("a row of family cur: {row:02x?}")))?;
     Ok(Current {
         revision,
         kv,
-        encoded: is_whole.then_some(encoded),
+        encoded: is_inline.then_some(encoded),
     })
 }
 
@@ -194,7 +196,7 @@ pub(crate) fn lease_key(lease: i64) -> Bytes {
 }
 
 /// The row key of family `leasekey`.
-pub(crate) fn lease_item(lease: i64, key: &[u8]) -> Bytes {
+pub(crate) fn lease_attachment_key(lease: i64, key: &[u8]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(8 + key.len());
     bytes.put_i64(lease);
     bytes.put_slice(key);
@@ -238,8 +240,10 @@ impl Counters {
     }
 
     pub fn decode(row: &[u8]) -> Result<Self, Error> {
-        let number = |at: usize| -> Option<i64> {
-            Some(i64::from_be_bytes(row.get(at..at + 8)?.try_into().ok()?))
+        let number = |offset: usize| -> Option<i64> {
+            Some(i64::from_be_bytes(
+                row.get(offset..offset + 8)?.try_into().ok()?,
+            ))
         };
         match (row.len(), number(0), number(8), number(16)) {
             (24, Some(revision), Some(in_use), Some(size)) => Ok(Self {
@@ -275,8 +279,8 @@ mod tests {
     }
 
     #[test]
-    fn a_long_value_stands_in_cur_without_it() {
-        for length in [0, 1, WHOLE_BYTES + 1] {
+    fn long_value_is_left_out_of_cur() {
+        for length in [0, 1, MAX_INLINE_BYTES + 1] {
             let kv = KeyValue {
                 key: "k".into(),
                 create_revision: 2,
@@ -290,13 +294,13 @@ mod tests {
             let current = decode_cur(encode_cur(revision, &kv, &encoded).into()).unwrap();
             assert_eq!(current.revision, revision);
             assert_eq!(current.kv.lease, 9);
-            assert_eq!(current.encoded.is_some(), length <= WHOLE_BYTES);
+            assert_eq!(current.encoded.is_some(), length <= MAX_INLINE_BYTES);
             assert_eq!(current.kv.value.is_empty(), length != 1);
         }
     }
 
     #[test]
-    fn damage_is_an_error() {
+    fn damaged_rows_fail_to_decode() {
         assert!(decode_cur(Bytes::new()).is_err());
         assert!(decode_cur(Bytes::from_static(b"\x03aaaaaaaabbbbbbbb")).is_err());
         assert!(decode_hist_key(b"abc").is_err());

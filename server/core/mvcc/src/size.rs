@@ -3,7 +3,7 @@
 use crate::{
     engine::{Direction, Family, Read},
     error::Error,
-    import::is_own,
+    import::is_internal_row,
     rows,
     store::View,
 };
@@ -26,13 +26,13 @@ impl<S: Read> View<S> {
     pub fn stored_bytes(&self, lower: &[u8], upper: Option<&[u8]>) -> Result<u64, Error> {
         let reader = self.reader();
         let length = |row: &[u8]| match rows::split_cur(row)? {
-            (_, Some(whole)) => Ok(whole.len() as u64),
+            (_, Some(encoded)) => Ok(encoded.len() as u64),
             (revision, None) => reader.version(revision).map(|kv| kv.len() as u64),
         };
-        let scan = self
+        let mut cursor = self
             .snapshot
-            .scan(Family::Cur, lower, upper, Direction::Ascending);
-        let (mut cursor, mut bytes) = (scan?, 0);
+            .scan(Family::Cur, lower, upper, Direction::Ascending)?;
+        let mut bytes = 0;
         while cursor.is_valid() {
             bytes += length(cursor.value())?;
             cursor.next()?;
@@ -51,7 +51,7 @@ pub(crate) fn sum_row_bytes(
     for family in Family::ALL.into_iter().filter(is_counted) {
         let mut cursor = snapshot.scan(family, b"", None, Direction::Ascending)?;
         while cursor.is_valid() {
-            if !is_own(family, cursor.key()) {
+            if !is_internal_row(family, cursor.key()) {
                 bytes += rows::row_bytes(cursor.key().len(), cursor.value().len());
             }
             cursor.next()?;

@@ -32,7 +32,8 @@ pub(crate) fn last_by_key<'a, T: Copy>(rows: Vec<T>, key_of: impl Fn(&T) -> &'a 
     if rows.is_sorted_by(|a, b| key_of(a) < key_of(b)) {
         return rows;
     }
-    let mut order: Vec<(u64, usize)> = (0..rows.len()).map(|at| (0, at)).collect();
+
+    let mut order: Vec<(u64, usize)> = (0..rows.len()).map(|index| (0, index)).collect();
     let mut sorted = Vec::with_capacity(rows.len());
     // Parts of `order`, the lowest last, and the number of bytes that their keys share. A client chooses the keys, and with
     // them the depth that a recursion would have.
@@ -41,18 +42,27 @@ pub(crate) fn last_by_key<'a, T: Copy>(rows: Vec<T>, key_of: impl Fn(&T) -> &'a 
         let first = key_of(&rows[part[0].1]);
         // A key that ends within the shared bytes equals the others, because an abbreviation holds its length.
         if part.len() == 1 || (shared > 0 && first.len() <= shared) {
-            sorted.extend(part.iter().map(|(_, at)| *at).max().map(|at| rows[at]));
+            sorted.extend(
+                part.iter()
+                    .map(|(_, index)| *index)
+                    .max()
+                    .map(|index| rows[index]),
+            );
             continue;
         }
-        let rest = |at: usize| &key_of(&rows[at])[shared..];
+
+        // Skip the prefix that all keys of the part have, and sort by the bytes after it.
+        let rest = |index: usize| &key_of(&rows[index])[shared..];
         let longest = &first[shared..first.len().min(shared + MAX_SKIPPED_BYTES)];
-        let common = part.iter().fold(longest, |common, (_, at)| {
-            &common[..common_bytes(common, rest(*at))]
+        let common = part.iter().fold(longest, |common, (_, index)| {
+            &common[..common_bytes(common, rest(*index))]
         });
-        for (number, at) in &mut *part {
-            *number = abbreviate(&rest(*at)[common.len()..]);
+        for (abbreviation, index) in &mut *part {
+            *abbreviation = abbreviate(&rest(*index)[common.len()..]);
         }
-        part.sort_unstable_by_key(|(number, _)| *number);
+        part.sort_unstable_by_key(|(abbreviation, _)| *abbreviation);
+
+        // Keys with equal abbreviations become parts of their own.
         let shared = shared + common.len() + ABBREVIATED_BYTES;
         let ties = part.chunk_by_mut(|a, b| a.0 == b.0);
         parts.extend(ties.rev().map(|ties| (ties, shared)));
@@ -80,7 +90,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_result_is_that_of_inserting_into_a_map() {
+    fn result_matches_inserting_into_a_map() {
         let mut rng = StdRng::seed_from_u64(1);
         for count in (0..6).cycle().take(5000).chain(6..500) {
             let keys = similar_keys(&mut rng, count);

@@ -17,10 +17,10 @@ use crate::{
     engine::{Direction, Engine, Family, Read},
     error::Error,
     hash::{KEPT_HASHES, KeyValueHash},
-    newest::NewestCache,
-    reader::{Allowance, Keys, Reader, decode_row_key},
+    newest::VersionCache,
+    reader::{KeyRange, ReadBudget, Reader, decode_row_key},
     rows::{self, Counters},
-    txn::Path,
+    txn::BranchPath,
     write::{Writer, first_lease_keys, lease_keys},
 };
 
@@ -34,7 +34,7 @@ pub struct Store<E: Engine> {
     view: View<E::Snapshot>,
     pub(crate) compactions: Compactions,
     /// A batch takes it, and returns it with its commit. So it never has the changes of a batch that was dropped.
-    pub(crate) newest: NewestCache,
+    pub(crate) newest: VersionCache,
     /// Taken and returned in the same way.
     pub(crate) bucket_keys: BucketKeys,
 }
@@ -60,7 +60,7 @@ impl<E: Engine> Store<E> {
         let counters = match snapshot.get(Family::Meta, rows::COUNTERS_KEY)? {
             Some(row) => Counters::decode(&row)?,
             // Every batch writes the counters: rows without them are an unfinished import.
-            None => match first_used(&snapshot)? {
+            None => match first_nonempty_family(&snapshot)? {
                 Some(family) => {
                     return Err(Error::Damaged(format!(
                         "family {} has rows, and the store's counters are missing",
@@ -70,8 +70,9 @@ impl<E: Engine> Store<E> {
                 None => Counters::EMPTY,
             },
         };
-        let scheduled = compact_row(&snapshot, rows::SCHEDULED_COMPACT)?;
-        let finished = compact_row(&snapshot, rows::FINISHED_COMPACT)?;
+
+        let scheduled = read_compact_revision(&snapshot, rows::SCHEDULED_COMPACT)?;
+        let finished = read_compact_revision(&snapshot, rows::FINISHED_COMPACT)?;
         let view = View {
             counts: Counts::load(&snapshot)?,
             snapshot,
@@ -79,11 +80,12 @@ impl<E: Engine> Store<E> {
             compacted: scheduled.max(finished),
             hashes: Arc::default(),
         };
+
         Ok(Self {
             engine,
             view,
             compactions: Compactions::resume(finished, scheduled),
-            newest: NewestCache::default(),
+            newest: VersionCache::default(),
             bucket_keys: BucketKeys::default(),
         })
     }
@@ -135,11 +137,6 @@ impl<E: Engine> Store<E> {
     /// Whether [`Store::compaction_step`] has anything to do.
     pub fn compaction_pending(&self) -> bool {
         self.compactions.has_work()
-    }
-
-    /// The revision up to which compacted rows are gone; -1 before the first compaction.
-    pub fn compaction_finished(&self) -> i64 {
-        self.compactions.finished
     }
 
     /// Accounts for a defragmentation of the engine: the freed bytes are reclaimed.
@@ -240,7 +237,7 @@ impl<S: Read> View<S> {
     /// An upper bound of the number of keys in a range, given as in etcd's requests. It may be a few hundred too high,
     /// and reads no rows.
     pub fn key_count_at_most(&self, key: &[u8], range_end: &[u8]) -> u64 {
-        let keys = Keys::new(key, range_end);
+        let keys = KeyRange::new(key, range_end);
         if keys.single {
             1
         } else {
@@ -261,7 +258,7 @@ impl<S: Read> View<S> {
     /// # Errors
     /// As [`View::range`], and [`Error::TooLong`].
     pub fn range_within(&self, r: &RangeRequest, max_bytes: usize) -> Result<RangeResponse, Error> {
-        self.reader_of(max_bytes).range(r)
+        self.bounded_reader(max_bytes).range(r)
     }
 
     /// Answers a range with its KeyValues in their wire format, for a server to send. Reads at most about `max_bytes`.
@@ -273,7 +270,7 @@ impl<S: Read> View<S> {
         r: &RangeRequest,
         max_bytes: usize,
     ) -> Result<framed::RangeResponse, Error> {
-        self.reader_of(max_bytes).range_framed(r)
+        self.bounded_reader(max_bytes).range_framed(r)
     }
 
     /// Answers a transaction that only reads ([`crate::is_read_only`]). Reads at most about `max_bytes`.
@@ -281,8 +278,8 @@ impl<S: Read> View<S> {
     /// # Errors
     /// The error of a range in the chosen branch, [`Error::TooLong`], or an engine error.
     pub fn txn(&self, r: &TxnRequest, max_bytes: usize) -> Result<TxnResponse, Error> {
-        let reader = self.reader_of(max_bytes);
-        let path = Path::evaluate(&reader, r)?;
+        let reader = self.bounded_reader(max_bytes);
+        let path = BranchPath::evaluate(&reader, r)?;
         path.check(&reader, r)?;
         path.read(&reader, r)
     }
@@ -304,18 +301,18 @@ impl<S: Read> View<S> {
     }
 
     pub(crate) fn reader(&self) -> Reader<'_, S> {
-        self.reader_of(usize::MAX)
+        self.bounded_reader(usize::MAX)
     }
 
     /// A reader that reads at most `max_bytes`.
-    fn reader_of(&self, max_bytes: usize) -> Reader<'_, S> {
+    fn bounded_reader(&self, max_bytes: usize) -> Reader<'_, S> {
         Reader {
             rows: &self.snapshot,
             counts: &self.counts,
             newest: None,
             revision: self.counters.revision,
             compacted: self.compacted,
-            allowance: Allowance::new(max_bytes),
+            budget: ReadBudget::new(max_bytes),
         }
     }
 
@@ -343,7 +340,7 @@ impl<S: Read> View<S> {
 }
 
 /// The first family that has a row.
-pub(crate) fn first_used<R: Read>(rows: &R) -> Result<Option<Family>, Error> {
+pub(crate) fn first_nonempty_family<R: Read>(rows: &R) -> Result<Option<Family>, Error> {
     for family in Family::ALL {
         let cursor = rows.scan(family, b"", None, Direction::Ascending)?;
         if cursor.is_valid() {
@@ -354,7 +351,7 @@ pub(crate) fn first_used<R: Read>(rows: &R) -> Result<Option<Family>, Error> {
 }
 
 /// A compaction's revision in family `meta`; -1 if there is none.
-fn compact_row<R: Read>(rows: &R, key: &[u8]) -> Result<i64, Error> {
+fn read_compact_revision<R: Read>(rows: &R, key: &[u8]) -> Result<i64, Error> {
     match rows.get(Family::Meta, key)? {
         Some(row) => Ok(decode_row_key(&row)?.revision.main),
         None => Ok(-1),

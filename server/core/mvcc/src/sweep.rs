@@ -20,7 +20,7 @@ use crate::{
     reader::decode_row_key,
     revision::Revision,
     rows,
-    tombstone_windows::Suspects,
+    tombstone_windows::TombstoneWindows,
 };
 
 /// Rows that one step deletes. The writes of clients queue behind at most one step.
@@ -37,7 +37,7 @@ pub struct Sweep {
     from: i64,
     to: i64,
     /// What the first pass learns for the second.
-    suspects: Option<Suspects>,
+    tombstone_windows: Option<TombstoneWindows>,
     /// What is left of the current pass.
     scans: VecDeque<Scan>,
 }
@@ -69,7 +69,7 @@ impl SweepStep {
         self.is_last
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.read_bytes < STEP_BYTES && self.batch.len() < STEP_DELETIONS
     }
 }
@@ -81,7 +81,7 @@ impl Sweep {
         Self {
             from,
             to,
-            suspects: (!is_repeated).then(|| Suspects::since(from)),
+            tombstone_windows: (!is_repeated).then(|| TombstoneWindows::since(from)),
             scans: VecDeque::from([Scan {
                 family: Family::Hist,
                 next: Bytes::new(),
@@ -104,7 +104,7 @@ impl Sweep {
             is_last: false,
             read_bytes: 0,
         };
-        while step.has_room()
+        while step.has_capacity()
             && let Some(scan) = self.scans.pop_front()
         {
             match self.read_scan(rows, &scan, &mut step)? {
@@ -127,14 +127,15 @@ impl Sweep {
         let end = scan.end.as_deref();
         let mut cursor = rows.scan(scan.family, &scan.next, end, Direction::Ascending)?;
         while cursor.is_valid() {
-            if !step.has_room() {
+            if !step.has_capacity() {
                 return Ok(Some(Bytes::copy_from_slice(cursor.key())));
             }
-            let (key, value) = (cursor.key(), cursor.value());
+            let key = cursor.key();
+            let value = cursor.value();
             step.read_bytes += key.len() + value.len();
             match scan.family {
-                Family::Hist => self.take_change(key, value, step)?,
-                _ => take_tombstone(key, value, step)?,
+                Family::Hist => self.sweep_change(key, value, step)?,
+                _ => sweep_tombstone(key, value, step)?,
             }
             cursor.next()?;
         }
@@ -144,30 +145,38 @@ impl Sweep {
 
     /// Plans the second pass. Tombstones at the compacted revision itself stay until the next compaction.
     fn plan_versions(&mut self) {
-        let (from, to) = (self.from.max(0), self.to);
-        let ranges = match self.suspects.take() {
-            Some(suspects) => Either::Left(suspects.into_ranges()),
+        let from = self.from.max(0);
+        let to = self.to;
+        let ranges = match self.tombstone_windows.take() {
+            Some(tombstone_windows) => Either::Left(tombstone_windows.into_ranges()),
             None => Either::Right(std::iter::once(from..to)),
         };
-        let ranges = ranges.map(|range| range.start.max(from)..range.end.min(to));
-        let scans = ranges.filter(|range| !range.is_empty()).map(|range| Scan {
-            family: Family::Key,
-            next: Revision::start(range.start).encode(),
-            end: Some(Revision::start(range.end).encode()),
-        });
+        let scans = ranges
+            .map(|range| range.start.max(from)..range.end.min(to))
+            .filter(|range| !range.is_empty())
+            .map(|range| Scan {
+                family: Family::Key,
+                next: Revision::start(range.start).encode(),
+                end: Some(Revision::start(range.end).encode()),
+            });
         self.scans = scans.collect();
     }
 
     /// Deletes a row of the history if it is compacted, and the version that it superseded.
-    fn take_change(&mut self, key: &[u8], value: &[u8], step: &mut SweepStep) -> Result<(), Error> {
+    fn sweep_change(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        step: &mut SweepStep,
+    ) -> Result<(), Error> {
         let change = rows::superseding_of(key)?;
         if change.main > self.to {
             return Ok(());
         }
         step.batch.delete(Family::Hist, key);
         let superseded = rows::decode_superseded(value)?;
-        if let Some(suspects) = &mut self.suspects {
-            suspects.add(change, superseded.revision);
+        if let Some(tombstone_windows) = &mut self.tombstone_windows {
+            tombstone_windows.add(change, superseded.revision);
         }
         if superseded.revision != Revision::NONE {
             step.freed += i64::from(superseded.row_bytes);
@@ -179,7 +188,7 @@ impl Sweep {
     }
 }
 
-fn take_tombstone(key: &[u8], value: &[u8], step: &mut SweepStep) -> Result<(), Error> {
+fn sweep_tombstone(key: &[u8], value: &[u8], step: &mut SweepStep) -> Result<(), Error> {
     if decode_row_key(key)?.tombstone {
         step.freed += rows::row_bytes(key.len(), value.len());
         step.rows += 1;

@@ -23,7 +23,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use crate::{
     CompactionProgress, Engine, Error, EventKind, Family, Import, KeyValueHash, MemEngine,
-    MemSnapshot, RevisionEvents, Store, View, WriteBatch, is_own,
+    MemSnapshot, RevisionEvents, Store, View, WriteBatch, Writer, is_internal_row,
     revision::{Revision, RowKey},
     rows,
 };
@@ -44,7 +44,7 @@ struct Model {
     hashes: Vec<KeyValueHash>,
 }
 
-fn within(key: &[u8], lower: &[u8], end: &[u8]) -> bool {
+fn is_in_range(key: &[u8], lower: &[u8], end: &[u8]) -> bool {
     match end {
         [] => key == lower,
         [0] => key >= lower,
@@ -61,36 +61,44 @@ impl Model {
         }
     }
 
-    fn at(&self, key: &[u8], revision: i64) -> Option<&KeyValue> {
+    fn version_at(&self, key: &[u8], revision: i64) -> Option<&KeyValue> {
         let versions = self.keys.get(key)?;
-        let version = versions.iter().rev().find(|(at, _)| at.main <= revision);
+        let version = versions
+            .iter()
+            .rev()
+            .find(|(written, _)| written.main <= revision);
         version.and_then(|(_, kv)| kv.as_ref())
     }
 
     fn live(&self, lower: &[u8], end: &[u8], revision: i64) -> Vec<KeyValue> {
-        let keys = self.keys.keys().filter(|key| within(key, lower, end));
-        let kvs = keys.filter_map(|key| self.at(key, revision));
+        let kvs = self
+            .keys
+            .keys()
+            .filter(|key| is_in_range(key, lower, end))
+            .filter_map(|key| self.version_at(key, revision));
         kvs.cloned().collect()
     }
 
-    fn reached(&self) -> i64 {
+    fn visible_revision(&self) -> i64 {
         self.revision + i64::from(self.changes > 0)
     }
 
     fn range(&self, r: &RangeRequest) -> Result<(Vec<KeyValue>, i64, bool), Error> {
-        let current = self.reached();
+        let current = self.visible_revision();
         if r.revision > current {
             return Err(Error::FutureRevision);
         }
-        let at = if r.revision <= 0 { current } else { r.revision };
-        if at < self.compacted {
+        let revision = if r.revision <= 0 { current } else { r.revision };
+        if revision < self.compacted {
             return Err(Error::Compacted);
         }
-        let mut kvs = self.live(&r.key, &r.range_end, at);
+
+        let mut kvs = self.live(&r.key, &r.range_end, revision);
         let count = kvs.len() as i64;
         if r.count_only {
             return Ok((vec![], count, false));
         }
+
         let plain = r.sort_order() == SortOrder::None
             || (r.sort_order() == SortOrder::Ascend && r.sort_target() == SortTarget::Key);
         let filtered = [
@@ -102,10 +110,12 @@ impl Model {
         if plain && filtered == [0; 4] && r.limit > 0 {
             kvs.truncate(r.limit as usize + 1);
         }
+
         kvs.retain(|kv| r.max_mod_revision == 0 || kv.mod_revision <= r.max_mod_revision);
         kvs.retain(|kv| r.min_mod_revision == 0 || kv.mod_revision >= r.min_mod_revision);
         kvs.retain(|kv| r.max_create_revision == 0 || kv.create_revision <= r.max_create_revision);
         kvs.retain(|kv| r.min_create_revision == 0 || kv.create_revision >= r.min_create_revision);
+
         let rank = |kv: &KeyValue| match r.sort_target() {
             SortTarget::Key => (0, kv.key.clone()),
             SortTarget::Version => (kv.version, Bytes::new()),
@@ -117,6 +127,7 @@ impl Model {
             SortOrder::Descend => kvs.sort_by_key(|kv| std::cmp::Reverse(rank(kv))),
             _ => kvs.sort_by_key(rank),
         }
+
         let more = r.limit > 0 && kvs.len() as i64 > r.limit;
         if more {
             kvs.truncate(r.limit as usize);
@@ -152,7 +163,7 @@ impl Model {
     }
 
     fn put(&mut self, r: &PutRequest) -> Result<(), Error> {
-        let old = self.at(&r.key, i64::MAX).cloned();
+        let old = self.version_at(&r.key, i64::MAX).cloned();
         if (r.ignore_value || r.ignore_lease) && old.is_none() {
             return Err(Error::KeyNotFound);
         }
@@ -184,16 +195,17 @@ impl Model {
     }
 
     fn finish(&mut self) {
-        self.revision = self.reached();
+        self.revision = self.visible_revision();
         self.changes = 0;
     }
 
     /// The versions that etcd's index names as available at a revision.
-    fn available(&self, at: i64, tombstone_at: bool) -> BTreeSet<Revision> {
+    fn available(&self, read_revision: i64, tombstone_at: bool) -> BTreeSet<Revision> {
         let mut found = BTreeSet::new();
         for versions in self.keys.values() {
-            if let Some((revision, kv)) = versions.iter().rev().find(|(r, _)| r.main <= at)
-                && (kv.is_some() || (tombstone_at && revision.main == at))
+            if let Some((revision, kv)) =
+                versions.iter().rev().find(|(r, _)| r.main <= read_revision)
+                && (kv.is_some() || (tombstone_at && revision.main == read_revision))
             {
                 found.insert(*revision);
             }
@@ -201,13 +213,18 @@ impl Model {
         found
     }
 
-    fn hash_rows(&self, compacted: i64, at: i64, keep: &BTreeSet<Revision>) -> KeyValueHash {
+    fn hash_rows(
+        &self,
+        compacted: i64,
+        read_revision: i64,
+        keep: &BTreeSet<Revision>,
+    ) -> KeyValueHash {
         let mut bytes = b"key".to_vec();
         for (key, value) in &self.rows {
             let row = RowKey::decode(key).unwrap();
             let main = row.revision.main;
             let dropped = main <= compacted && !keep.is_empty() && !keep.contains(&row.revision);
-            if main > at || dropped || (main == compacted && row.tombstone) {
+            if main > read_revision || dropped || (main == compacted && row.tombstone) {
                 continue;
             }
             bytes.extend(key);
@@ -216,7 +233,7 @@ impl Model {
         KeyValueHash {
             hash: crc32c::crc32c(&bytes),
             compact_revision: compacted,
-            revision: at,
+            revision: read_revision,
         }
     }
 
@@ -230,12 +247,16 @@ impl Model {
         if revision > self.revision {
             return Err(Error::FutureRevision);
         }
-        let at = if revision == 0 {
+        let read_revision = if revision == 0 {
             self.revision
         } else {
             revision
         };
-        Ok(self.hash_rows(self.compacted, at, &self.available(at, false)))
+        Ok(self.hash_rows(
+            self.compacted,
+            read_revision,
+            &self.available(read_revision, false),
+        ))
     }
 
     fn compact(&mut self, revision: i64, keep_hash: bool) -> Result<(), Error> {
@@ -245,6 +266,7 @@ impl Model {
         if revision > self.revision {
             return Err(Error::FutureRevision);
         }
+
         let keep = self.available(revision, true);
         if keep_hash {
             self.hashes
@@ -254,6 +276,7 @@ impl Model {
                 self.hashes.remove(0);
             }
         }
+
         self.compacted = revision;
         // A tombstone at the revision stays also when a put follows in the same transaction, which
         // the static check does not see of a range that ends in one zero byte.
@@ -277,7 +300,7 @@ impl Model {
 }
 
 /// The store and the model side by side.
-struct Pair {
+struct Harness {
     engine: Arc<MemEngine>,
     store: Store<MemEngine>,
     model: Model,
@@ -285,7 +308,7 @@ struct Pair {
     rng: StdRng,
 }
 
-impl Pair {
+impl Harness {
     fn new(seed: u64) -> Self {
         let engine = Arc::new(MemEngine::default());
         Self {
@@ -297,7 +320,7 @@ impl Pair {
         }
     }
 
-    fn key(&mut self) -> Bytes {
+    fn random_key(&mut self) -> Bytes {
         const ODD: [&[u8]; 6] = [b"\0", b"\0\0", b"\xff", b"a\0", b"a\0\xff", b"\xff\xff"];
         if self.rng.random_bool(0.2) {
             return Bytes::from_static(ODD[self.rng.random_range(0..ODD.len())]);
@@ -305,15 +328,15 @@ impl Pair {
         Bytes::from(format!("k{}", self.rng.random_range(0..12)))
     }
 
-    fn end(&mut self) -> Bytes {
+    fn random_range_end(&mut self) -> Bytes {
         match self.rng.random_range(0..4) {
             0 => Bytes::new(),
             1 => Bytes::from_static(&[0]),
-            _ => self.key(),
+            _ => self.random_key(),
         }
     }
 
-    fn lease(&mut self) -> i64 {
+    fn random_lease(&mut self) -> i64 {
         match self.rng.random_range(0..5) {
             0 => self.rng.random_range(1..4),
             1 => -7,
@@ -321,7 +344,7 @@ impl Pair {
         }
     }
 
-    fn revision(&mut self) -> i64 {
+    fn random_revision(&mut self) -> i64 {
         match self.rng.random_range(0..8) {
             0 => self.model.revision + 1,
             1 => self.model.compacted,
@@ -334,19 +357,20 @@ impl Pair {
 
     fn put_request(&mut self) -> PutRequest {
         let length = if self.rng.random_bool(0.2) {
-            rows::WHOLE_BYTES + 10
+            rows::MAX_INLINE_BYTES + 10
         } else {
             self.rng.random_range(0..9)
         };
-        let (ignore_value, ignore_lease) = (self.rng.random_bool(0.1), self.rng.random_bool(0.1));
+        let ignore_value = self.rng.random_bool(0.1);
+        let ignore_lease = self.rng.random_bool(0.1);
         PutRequest {
-            key: self.key(),
+            key: self.random_key(),
             value: if ignore_value {
                 Bytes::new()
             } else {
                 vec![self.rng.random(); length].into()
             },
-            lease: if ignore_lease { 0 } else { self.lease() },
+            lease: if ignore_lease { 0 } else { self.random_lease() },
             prev_kv: self.rng.random_bool(0.3),
             ignore_value,
             ignore_lease,
@@ -364,10 +388,10 @@ impl Pair {
         let (max_mod, min_mod, max_create, min_create) =
             (bound(0.1), bound(0.1), bound(0.1), bound(0.1));
         RangeRequest {
-            key: self.key(),
-            range_end: self.end(),
+            key: self.random_key(),
+            range_end: self.random_range_end(),
             limit: self.rng.random_range(-1..6),
-            revision: self.revision(),
+            revision: self.random_revision(),
             sort_order: self.rng.random_range(0..3),
             sort_target: self.rng.random_range(0..5),
             serializable: false,
@@ -396,17 +420,22 @@ impl Pair {
                 (expected, answer) => assert_eq!(answer.err(), expected.err(), "{r:?}"),
             }
         }
+
         assert_eq!(
             view.key_count(),
             self.model.live(b"", &[0], i64::MAX).len() as u64
         );
         for lease in [1, 2, 3, -7] {
             let live = self.model.live(b"", &[0], i64::MAX);
-            let keys = live.iter().filter(|kv| kv.lease == lease);
-            let keys: Vec<Bytes> = keys.map(|kv| kv.key.clone()).collect();
+            let keys: Vec<Bytes> = live
+                .iter()
+                .filter(|kv| kv.lease == lease)
+                .map(|kv| kv.key.clone())
+                .collect();
             assert_eq!(view.lease_keys(lease).unwrap(), keys);
         }
-        let revision = self.revision();
+
+        let revision = self.random_revision();
         assert_eq!(
             view.hash_kv(revision),
             self.model.hash(revision),
@@ -421,12 +450,13 @@ impl Pair {
             assert_eq!(read, Err(Error::Compacted));
             return;
         }
+
         let mut found: Vec<RevisionEvents> = Vec::new();
-        let mut at = Revision::start(from);
-        while at.main <= view.revision() {
+        let mut next = Revision::start(from);
+        while next.main <= view.revision() {
             let max_bytes = self.rng.random_range(1..1000);
-            let piece = view.history(at, max_bytes, |_, _| true).unwrap();
-            at = piece.next;
+            let piece = view.history(next, max_bytes, |_, _| true).unwrap();
+            next = piece.next;
             for (place, event) in piece.events {
                 match found.last_mut() {
                     Some(last) if last.revision == place.main => last.events.push(event),
@@ -437,21 +467,23 @@ impl Pair {
                 }
             }
         }
-        let happened = self.events.iter().filter(|events| events.revision >= from);
-        for (found, happened) in found.iter().zip(happened.clone()) {
+
+        let expected = self.events.iter().filter(|events| events.revision >= from);
+        for (found, expected) in found.iter().zip(expected.clone()) {
             if found.revision > self.model.compacted {
-                assert_eq!(found, happened);
+                assert_eq!(found, expected);
             } else {
                 let kinds = |events: &RevisionEvents| -> Vec<(Bytes, EventKind, Bytes)> {
-                    let events = events.events.iter();
                     events
+                        .events
+                        .iter()
                         .map(|e| (e.key.clone(), e.kind, e.kv.clone()))
                         .collect()
                 };
-                assert_eq!(kinds(found), kinds(happened));
+                assert_eq!(kinds(found), kinds(expected));
             }
         }
-        assert_eq!(found.len(), happened.count());
+        assert_eq!(found.len(), expected.count());
     }
 
     /// One batch of several requests.
@@ -461,88 +493,30 @@ impl Pair {
             Store::open(Arc::new(MemEngine::default())).unwrap(),
         );
         let before = store.view().stored_bytes(b"", None).unwrap() as i64;
+
         let guessed: Vec<_> = (0..self.rng.random_range(0..10))
-            .map(|_| self.key())
+            .map(|_| self.random_key())
             .collect();
         store
             .prefetch(guessed.iter().map(|key| &key[..]).collect())
             .unwrap();
+
         let mut writer = store.begin();
         for _ in 0..self.rng.random_range(1..6) {
             match self.rng.random_range(0..10) {
-                0..4 => {
-                    let r = self.put_request();
-                    let prev = self.model.at(&r.key, i64::MAX).cloned();
-                    let expected = if r.lease != 0 && !self.model.leases.contains(&r.lease) {
-                        Err(Error::LeaseNotFound)
-                    } else {
-                        self.model.put(&r)
-                    };
-                    self.model.finish();
-                    match (writer.put(&r), expected) {
-                        (Ok(answer), Ok(())) => {
-                            assert_eq!(answer.header.unwrap().revision, self.model.revision);
-                            assert_eq!(answer.prev_kv, prev.filter(|_| r.prev_kv));
-                        }
-                        (answer, expected) => assert_eq!(answer.err(), expected.err()),
-                    }
-                }
-                4..6 => {
-                    let r = DeleteRangeRequest {
-                        key: self.key(),
-                        range_end: self.end(),
-                        prev_kv: self.rng.random(),
-                    };
-                    let deleted = self.model.delete(&r.key, &r.range_end);
-                    self.model.finish();
-                    let answer = writer.delete_range(&r).unwrap();
-                    assert_eq!(answer.deleted, deleted.len() as i64);
-                    assert_eq!(answer.header.unwrap().revision, self.model.revision);
-                    if r.prev_kv {
-                        assert_eq!(answer.prev_kvs, deleted);
-                    }
-                }
-                6 => {
-                    let lease = self.rng.random_range(1..4);
-                    let key = rows::lease_key(lease);
-                    if self.model.leases.insert(lease) {
-                        writer.put_row(Family::Lease, &key, b"lease").unwrap();
-                    } else {
-                        let keys = self.model.live(b"", &[0], i64::MAX);
-                        let keys = keys.into_iter().filter(|kv| kv.lease == lease);
-                        let keys: Vec<KeyValue> = keys.collect();
-                        for kv in &keys {
-                            self.model.write(&kv.key, None);
-                        }
-                        self.model.finish();
-                        self.model.leases.remove(&lease);
-                        assert_eq!(writer.delete_lease_keys(lease, |_| {}).unwrap(), keys.len());
-                        writer.delete_row(Family::Lease, &key).unwrap();
-                    }
-                }
-                _ => {
-                    let r = self.txn_request(0);
-                    let before = self.model.clone();
-                    let expected = self.model_txn(&r, &before);
-                    match &expected {
-                        Ok(_) => self.model.finish(),
-                        Err(_) => self.model = before,
-                    }
-                    match (writer.txn(&r), expected) {
-                        (Ok(answer), Ok(outcome)) => {
-                            assert_eq!(answer.header.unwrap().revision, self.model.revision);
-                            assert_eq!(outline(&answer.responses), outcome, "{r:?}");
-                        }
-                        (answer, expected) => assert_eq!(answer.err(), expected.err(), "{r:?}"),
-                    }
-                }
+                0..4 => self.check_put(&mut writer),
+                4..6 => self.check_delete(&mut writer),
+                6 => self.grant_or_revoke_lease(&mut writer),
+                _ => self.check_txn(&mut writer),
             }
             assert_eq!(writer.revision(), self.model.revision);
         }
+
         let committed = writer.commit().unwrap();
         self.store = store;
         self.events
             .extend(committed.changes.events(&committed.view).unwrap());
+
         let live = self.model.live(b"", &[0], i64::MAX);
         let stored: usize = live.iter().map(Message::encoded_len).sum();
         let growth: i64 = committed.changes.growth().map(|(.., bytes)| bytes).sum();
@@ -550,6 +524,83 @@ impl Pair {
         assert_eq!(before + growth, stored as i64);
         self.check_view(&committed.view);
         self.check_history(&committed.view);
+    }
+
+    fn check_put(&mut self, writer: &mut Writer<'_, MemEngine>) {
+        let r = self.put_request();
+        let prev = self.model.version_at(&r.key, i64::MAX).cloned();
+        let expected = if r.lease != 0 && !self.model.leases.contains(&r.lease) {
+            Err(Error::LeaseNotFound)
+        } else {
+            self.model.put(&r)
+        };
+        self.model.finish();
+
+        match (writer.put(&r), expected) {
+            (Ok(answer), Ok(())) => {
+                assert_eq!(answer.header.unwrap().revision, self.model.revision);
+                assert_eq!(answer.prev_kv, prev.filter(|_| r.prev_kv));
+            }
+            (answer, expected) => assert_eq!(answer.err(), expected.err()),
+        }
+    }
+
+    fn check_delete(&mut self, writer: &mut Writer<'_, MemEngine>) {
+        let r = DeleteRangeRequest {
+            key: self.random_key(),
+            range_end: self.random_range_end(),
+            prev_kv: self.rng.random(),
+        };
+        let deleted = self.model.delete(&r.key, &r.range_end);
+        self.model.finish();
+
+        let answer = writer.delete_range(&r).unwrap();
+        assert_eq!(answer.deleted, deleted.len() as i64);
+        assert_eq!(answer.header.unwrap().revision, self.model.revision);
+        if r.prev_kv {
+            assert_eq!(answer.prev_kvs, deleted);
+        }
+    }
+
+    fn grant_or_revoke_lease(&mut self, writer: &mut Writer<'_, MemEngine>) {
+        let lease = self.rng.random_range(1..4);
+        let key = rows::lease_key(lease);
+        if self.model.leases.insert(lease) {
+            writer.put_row(Family::Lease, &key, b"lease").unwrap();
+            return;
+        }
+
+        let mut attached = self.model.live(b"", &[0], i64::MAX);
+        attached.retain(|kv| kv.lease == lease);
+        for kv in &attached {
+            self.model.write(&kv.key, None);
+        }
+        self.model.finish();
+        self.model.leases.remove(&lease);
+
+        assert_eq!(
+            writer.delete_lease_keys(lease, |_| {}).unwrap(),
+            attached.len()
+        );
+        writer.delete_row(Family::Lease, &key).unwrap();
+    }
+
+    fn check_txn(&mut self, writer: &mut Writer<'_, MemEngine>) {
+        let r = self.txn_request(0);
+        let before = self.model.clone();
+        let expected = self.model_txn(&r, &before);
+        match &expected {
+            Ok(_) => self.model.finish(),
+            Err(_) => self.model = before,
+        }
+
+        match (writer.txn(&r), expected) {
+            (Ok(answer), Ok(outcome)) => {
+                assert_eq!(answer.header.unwrap().revision, self.model.revision);
+                assert_eq!(outline(&answer.responses), outcome, "{r:?}");
+            }
+            (answer, expected) => assert_eq!(answer.err(), expected.err(), "{r:?}"),
+        }
     }
 
     fn txn_request(&mut self, depth: u32) -> TxnRequest {
@@ -565,8 +616,8 @@ impl Pair {
             Compare {
                 result: self.rng.random_range(0..4),
                 target: target as i32,
-                key: self.key(),
-                range_end: self.end(),
+                key: self.random_key(),
+                range_end: self.random_range_end(),
                 target_union: Some(match target {
                     CompareTarget::Version => TargetUnion::Version(n),
                     CompareTarget::Create => TargetUnion::CreateRevision(n),
@@ -576,9 +627,10 @@ impl Pair {
                 }),
             }
         });
+
         let compare = compare.collect();
-        let success = self.ops_that_pass(depth);
-        let failure = self.ops_that_pass(depth);
+        let success = self.valid_ops(depth);
+        let failure = self.valid_ops(depth);
         TxnRequest {
             compare,
             success,
@@ -588,7 +640,7 @@ impl Pair {
 
     /// Operations that pass etcd's static check, which rejects two puts of one key. The store need not know the events
     /// of such a transaction.
-    fn ops_that_pass(&mut self, depth: u32) -> Vec<RequestOp> {
+    fn valid_ops(&mut self, depth: u32) -> Vec<RequestOp> {
         loop {
             let ops = self.ops(depth);
             if puts(&ops).is_some() {
@@ -604,8 +656,8 @@ impl Pair {
                 0 | 1 => Request::RequestRange(self.range_request()),
                 2 | 3 => Request::RequestPut(self.put_request()),
                 4 => Request::RequestDeleteRange(DeleteRangeRequest {
-                    key: self.key(),
-                    range_end: self.end(),
+                    key: self.random_key(),
+                    range_end: self.random_range_end(),
                     prev_kv: false,
                 }),
                 _ if depth < 2 => Request::RequestTxn(self.txn_request(depth + 1)),
@@ -620,8 +672,11 @@ impl Pair {
 
     fn model_txn(&mut self, r: &TxnRequest, before: &Model) -> Result<Vec<String>, Error> {
         let mut deleted = Vec::new();
-        check_txn(before, r, &mut deleted)?;
-        let holds = r.compare.iter().all(|compare| model_holds(before, compare));
+        validate_txn(before, r, &mut deleted)?;
+        let holds = r
+            .compare
+            .iter()
+            .all(|compare| is_compare_true(before, compare));
         let ops = if holds { &r.success } else { &r.failure };
         let mut outcome = Vec::new();
         for op in ops {
@@ -631,14 +686,18 @@ impl Pair {
                     outcome.push(format!("range {kvs:?} {count} {more}"));
                 }
                 Request::RequestPut(put) => {
-                    let prev = self.model.at(&put.key, i64::MAX).cloned();
+                    let prev = self.model.version_at(&put.key, i64::MAX).cloned();
                     self.model.put(put)?;
                     let prev = prev.filter(|_| put.prev_kv);
-                    outcome.push(format!("put {prev:?} {}", self.model.reached()));
+                    outcome.push(format!("put {prev:?} {}", self.model.visible_revision()));
                 }
                 Request::RequestDeleteRange(delete) => {
                     let deleted = self.model.delete(&delete.key, &delete.range_end);
-                    outcome.push(format!("delete {} {}", deleted.len(), self.model.reached()));
+                    outcome.push(format!(
+                        "delete {} {}",
+                        deleted.len(),
+                        self.model.visible_revision()
+                    ));
                 }
                 Request::RequestTxn(txn) => outcome.extend(self.model_txn(txn, before)?),
             }
@@ -647,11 +706,12 @@ impl Pair {
     }
 
     fn compact(&mut self) {
-        let revision = self.revision();
+        let revision = self.random_revision();
         // A hash is kept only when the compaction before is finished.
         let keep_hash = !self.store.compaction_pending();
         let compacted = self.model.compacted;
         let expected = self.model.compact(revision, keep_hash);
+
         let mut writer = self.store.begin();
         assert_eq!(writer.compact(revision), expected);
         let committed = writer.commit().unwrap();
@@ -659,6 +719,7 @@ impl Pair {
             committed.compaction_hash.is_some(),
             expected.is_ok() && keep_hash
         );
+
         if let Some(hash) = committed.compaction_hash {
             let computed = hash.compute(drop).unwrap();
             let model = self
@@ -668,6 +729,7 @@ impl Pair {
                 .find(|hash| hash.revision == revision);
             assert_eq!(Some(&computed), model, "{compacted} to {revision}");
         }
+
         if expected.is_ok() {
             self.events.retain(|events| events.revision >= revision);
             // Of the compacted revision itself only what is still the newest remains.
@@ -689,6 +751,7 @@ impl Pair {
             }
             self.events.retain(|events| !events.events.is_empty());
         }
+
         self.check_view(&committed.view);
     }
 
@@ -699,21 +762,26 @@ impl Pair {
                 CompactionProgress::More | CompactionProgress::Finished(_) => {}
             }
         }
+
         let view = self.store.view();
         let snapshot = view.snapshot();
         let rows = all_rows(snapshot, Family::Key);
         let model = self.model.rows.clone().into_iter().collect::<Vec<_>>();
         let keys = |rows: &[(Vec<u8>, Vec<u8>)]| -> Vec<RowKey> {
-            let keys = rows.iter().map(|(key, _)| RowKey::decode(key));
-            keys.map(Option::unwrap).collect()
+            rows.iter()
+                .map(|(key, _)| RowKey::decode(key))
+                .map(Option::unwrap)
+                .collect()
         };
         assert_eq!(keys(&rows), keys(&model), "the rows of family key");
         assert_eq!(rows, model, "the rows of family key");
+
         // Nothing that compaction should have taken is left in the history.
         for (key, _) in all_rows(snapshot, Family::Hist) {
             let (_, superseding) = rows::decode_hist_key(&key).unwrap();
             assert!(superseding.main > self.model.compacted);
         }
+
         // The counter says what a walk over all rows would.
         let mut bytes = rows::Counters::EMPTY.in_use;
         for family in [Family::Key, Family::Lease, Family::Meta] {
@@ -725,6 +793,7 @@ impl Pair {
         }
         assert_eq!(view.size_in_use(), bytes);
         assert!(view.size() >= bytes);
+
         view.check().unwrap();
         self.check_view(&view);
         self.check_history(&view);
@@ -744,22 +813,28 @@ impl Pair {
                     let (_, superseding) = rows::decode_hist_key(&key).unwrap();
                     (superseding.main > old.compacted).then_some((key, value))
                 }
-                Family::Meta if is_own(family, &key) => None,
+                Family::Meta if is_internal_row(family, &key) => None,
                 _ => Some((key, value)),
             };
             let [before, after] = [&old, &new].map(|view| {
-                let rows = all_rows(view.snapshot(), family).into_iter();
-                rows.filter_map(filter).collect::<Vec<_>>()
+                all_rows(view.snapshot(), family)
+                    .into_iter()
+                    .filter_map(filter)
+                    .collect::<Vec<_>>()
             });
             assert_eq!(after, before, "family {}", family.name());
         }
         assert_eq!(new.revision(), old.revision());
         assert_eq!(new.size_in_use(), old.size_in_use());
         assert_eq!(new.size(), new.size_in_use());
-        for at in self.model.compacted.max(1)..=self.model.revision {
-            assert_eq!(new.hash_kv(at), old.hash_kv(at), "at {at}");
+        for revision in self.model.compacted.max(1)..=self.model.revision {
+            assert_eq!(
+                new.hash_kv(revision),
+                old.hash_kv(revision),
+                "at {revision}"
+            );
         }
-        self.go_on_with(engine, store);
+        self.continue_with(engine, store);
     }
 
     /// The same of a store whose compaction an etcd has begun: it takes all that is superseded,
@@ -778,11 +853,11 @@ impl Pair {
         let old = self.store.view();
         let engine = import(old.snapshot(), stays);
         let store = Store::open(engine.clone()).unwrap();
-        self.go_on_with(engine, store);
+        self.continue_with(engine, store);
         self.finish_compaction();
     }
 
-    fn go_on_with(&mut self, engine: Arc<MemEngine>, store: Store<MemEngine>) {
+    fn continue_with(&mut self, engine: Arc<MemEngine>, store: Store<MemEngine>) {
         self.engine = engine;
         self.store.replace(store);
         let view = self.store.view();
@@ -807,10 +882,11 @@ impl Pair {
 fn import(rows: &MemSnapshot, wanted: impl Fn(RowKey) -> bool) -> Arc<MemEngine> {
     let engine = Arc::new(MemEngine::default());
     let bytes = |family| {
-        let rows = all_rows(rows, family).into_iter();
-        rows.map(|(key, value)| (Bytes::from(key), Bytes::from(value)))
+        all_rows(rows, family)
+            .into_iter()
+            .map(|(key, value)| (Bytes::from(key), Bytes::from(value)))
     };
-    let meta = bytes(Family::Meta).filter(|(key, _)| !is_own(Family::Meta, key));
+    let meta = bytes(Family::Meta).filter(|(key, _)| !is_internal_row(Family::Meta, key));
     let mut import = Import::begin(&*engine, meta.collect()).unwrap();
     import.batch_rows = 5;
     for (key, value) in bytes(Family::Lease) {
@@ -859,9 +935,9 @@ fn puts(ops: &[RequestOp]) -> Option<BTreeSet<&Bytes>> {
     Some(keys)
 }
 
-fn model_holds(model: &Model, compare: &Compare) -> bool {
+fn is_compare_true(model: &Model, compare: &Compare) -> bool {
     let kvs = model.live(&compare.key, &compare.range_end, i64::MAX);
-    let one = |kv: &KeyValue| {
+    let is_true_for = |kv: &KeyValue| {
         let order = match compare.target_union.as_ref().unwrap() {
             TargetUnion::Version(n) => kv.version.cmp(n),
             TargetUnion::CreateRevision(n) => kv.create_revision.cmp(n),
@@ -877,17 +953,20 @@ fn model_holds(model: &Model, compare: &Compare) -> bool {
         }
     };
     if kvs.is_empty() {
-        return compare.target() != CompareTarget::Value && one(&KeyValue::default());
+        return compare.target() != CompareTarget::Value && is_true_for(&KeyValue::default());
     }
-    kvs.iter().all(one)
+    kvs.iter().all(is_true_for)
 }
 
-fn check_txn(
+fn validate_txn(
     before: &Model,
     r: &TxnRequest,
     deleted: &mut Vec<(Bytes, Bytes)>,
 ) -> Result<(), Error> {
-    let holds = r.compare.iter().all(|compare| model_holds(before, compare));
+    let holds = r
+        .compare
+        .iter()
+        .all(|compare| is_compare_true(before, compare));
     for op in if holds { &r.success } else { &r.failure } {
         match op.request.as_ref().unwrap() {
             Request::RequestRange(range) if range.revision != 0 => {
@@ -903,8 +982,10 @@ fn check_txn(
                     return Err(Error::LeaseNotFound);
                 }
                 if put.ignore_value || put.ignore_lease {
-                    let gone = deleted.iter().any(|(key, end)| within(&put.key, key, end));
-                    if gone || before.at(&put.key, i64::MAX).is_none() {
+                    let is_deleted = deleted
+                        .iter()
+                        .any(|(key, end)| is_in_range(&put.key, key, end));
+                    if is_deleted || before.version_at(&put.key, i64::MAX).is_none() {
                         return Err(Error::KeyNotFound);
                     }
                 }
@@ -912,38 +993,38 @@ fn check_txn(
             Request::RequestDeleteRange(delete) => {
                 deleted.push((delete.key.clone(), delete.range_end.clone()));
             }
-            Request::RequestTxn(txn) => check_txn(before, txn, deleted)?,
+            Request::RequestTxn(txn) => validate_txn(before, txn, deleted)?,
             Request::RequestRange(_) => {}
         }
     }
     Ok(())
 }
 
-/// The responses in the words of [`Pair::model_txn`].
+/// The responses in the words of [`Harness::model_txn`].
 fn outline(responses: &[proto::etcdserverpb::ResponseOp]) -> Vec<String> {
-    let mut outline_of = Vec::new();
+    let mut lines = Vec::new();
     for response in responses {
         match response.response.as_ref().unwrap() {
             Response::ResponseRange(r) => {
-                outline_of.push(format!("range {:?} {} {}", r.kvs, r.count, r.more));
+                lines.push(format!("range {:?} {} {}", r.kvs, r.count, r.more));
             }
             Response::ResponsePut(r) => {
                 let revision = r.header.as_ref().unwrap().revision;
-                outline_of.push(format!("put {:?} {revision}", r.prev_kv));
+                lines.push(format!("put {:?} {revision}", r.prev_kv));
             }
             Response::ResponseDeleteRange(r) => {
                 let revision = r.header.as_ref().unwrap().revision;
-                outline_of.push(format!("delete {} {revision}", r.deleted));
+                lines.push(format!("delete {} {revision}", r.deleted));
             }
-            Response::ResponseTxn(r) => outline_of.extend(outline(&r.responses)),
+            Response::ResponseTxn(r) => lines.extend(outline(&r.responses)),
         }
     }
-    outline_of
+    lines
 }
 
 /// etcd's own suite looks at this.
 #[test]
-fn equal_ones_stay_in_the_order_of_keys_whatever_the_order() {
+fn sort_ties_stay_in_key_order() {
     let mut store = Store::open(Arc::new(MemEngine::default())).unwrap();
     let mut writer = store.begin();
     for key in ["a", "b", "c", "b"] {
@@ -970,7 +1051,7 @@ fn equal_ones_stay_in_the_order_of_keys_whatever_the_order() {
 
 /// A row that leads back to itself, as damage may: it must not be followed for ever.
 #[test]
-fn a_change_that_supersedes_itself_is_damage() {
+fn self_superseding_change_is_damage() {
     let engine = Arc::new(MemEngine::default());
     let mut store = Store::open(Arc::clone(&engine)).unwrap();
     let request = PutRequest {
@@ -982,14 +1063,14 @@ fn a_change_that_supersedes_itself_is_damage() {
         writer.put(&request).unwrap();
         writer.commit().unwrap();
     }
-    let own = Revision { main: 3, sub: 0 };
+    let change = Revision { main: 3, sub: 0 };
     let superseded = rows::Superseded {
-        revision: own,
+        revision: change,
         row_bytes: 1,
     };
     let mut batch = WriteBatch::default();
     let row = rows::encode_superseded(superseded);
-    batch.put(Family::Hist, rows::hist_key(b"a", own), row);
+    batch.put(Family::Hist, rows::hist_key(b"a", change), row);
     engine.write(batch).unwrap();
     let view = Store::open(engine).unwrap().view();
     let read = view.history(Revision::start(2), usize::MAX, |_, _| true);
@@ -998,7 +1079,7 @@ fn a_change_that_supersedes_itself_is_damage() {
 
 /// Longer than what is read in one piece, with values that stand in `cur` and such that do not.
 #[test]
-fn a_long_list_is_sent_as_it_is_read() {
+fn framed_range_matches_plain_range() {
     let mut store = Store::open(Arc::new(MemEngine::default())).unwrap();
     let put = |store: &mut Store<MemEngine>, key: usize, value: usize| {
         let request = PutRequest {
@@ -1010,6 +1091,7 @@ fn a_long_list_is_sent_as_it_is_read() {
         writer.put(&request).unwrap();
         writer.commit().unwrap();
     };
+
     for key in 0..1500 {
         put(&mut store, key, if key % 5 < 2 { 1200 } else { 10 });
     }
@@ -1017,6 +1099,7 @@ fn a_long_list_is_sent_as_it_is_read() {
     for key in (0..1500).step_by(3) {
         put(&mut store, key, 20);
     }
+
     let view = store.view();
     for (revision, limit) in [
         (0, 0),
@@ -1044,31 +1127,31 @@ fn a_long_list_is_sent_as_it_is_read() {
 
 /// As the server compacts: the steps are read from one snapshot, and requests are applied between them.
 #[test]
-fn a_sweep_may_read_the_state_at_its_start() {
+fn sweep_may_read_its_starting_snapshot() {
     for seed in 0..20 {
-        let mut pair = Pair::new(seed);
+        let mut harness = Harness::new(seed);
         for _ in 0..4 {
-            (0..10).for_each(|_| pair.batch());
-            pair.compact();
-            while let Some(mut sweep) = pair.store.begin_sweep() {
-                let view = pair.store.view();
+            (0..10).for_each(|_| harness.batch());
+            harness.compact();
+            while let Some(mut sweep) = harness.store.begin_sweep() {
+                let view = harness.store.view();
                 loop {
                     let step = sweep.read_step(view.snapshot()).unwrap();
-                    pair.batch();
-                    let progress = pair.store.apply_sweep(step).unwrap();
-                    pair.store.view().check().unwrap();
+                    harness.batch();
+                    let progress = harness.store.apply_sweep(step).unwrap();
+                    harness.store.view().check().unwrap();
                     if progress != CompactionProgress::More {
                         break;
                     }
                 }
             }
-            pair.finish_compaction();
+            harness.finish_compaction();
         }
     }
 }
 
 #[test]
-fn a_sweep_skips_versions_that_cannot_be_tombstones_unless_it_is_repeated() {
+fn sweep_skips_versions_unless_repeated() {
     const KEYS: usize = 100;
     let steps = [false, true].map(|restarts| {
         let engine = Arc::new(MemEngine::default());
@@ -1090,6 +1173,7 @@ fn a_sweep_skips_versions_that_cannot_be_tombstones_unless_it_is_repeated() {
                 writer.delete_range(&request).unwrap();
             }
         }
+
         writer.compact(KEYS as i64).unwrap();
         writer.commit().unwrap();
         // This step deletes the history of the deleted key.
@@ -1097,41 +1181,43 @@ fn a_sweep_skips_versions_that_cannot_be_tombstones_unless_it_is_repeated() {
         if restarts {
             store = Store::open(engine).unwrap();
         }
-        let steps = std::iter::repeat_with(|| store.compaction_step().unwrap());
-        let steps = steps.take_while(|step| *step != CompactionProgress::Idle);
-        let steps = steps.count();
+
+        let steps = std::iter::repeat_with(|| store.compaction_step().unwrap())
+            .take_while(|step| *step != CompactionProgress::Idle)
+            .count();
         assert_eq!(
             all_rows(store.view().snapshot(), Family::Key).len(),
             KEYS - 1
         );
         steps
     });
+
     assert!(steps[0] < KEYS / 4 && steps[1] > KEYS, "{steps:?}");
 }
 
 #[test]
-fn the_store_is_the_model() {
+fn store_matches_the_model() {
     // One that once found a key that a transaction put twice.
     for seed in (0..60).chain([533]) {
-        let mut pair = Pair::new(seed);
+        let mut harness = Harness::new(seed);
         for _ in 0..60 {
-            match pair.rng.random_range(0..24) {
-                0..14 => pair.batch(),
-                14..16 => pair.compact(),
+            match harness.rng.random_range(0..24) {
+                0..14 => harness.batch(),
+                14..16 => harness.compact(),
                 16 => {
-                    pair.store.compaction_step().unwrap();
+                    harness.store.compaction_step().unwrap();
                 }
-                17 | 18 => pair.finish_compaction(),
-                19 => pair.restart(),
-                20 => pair.import_interrupted(),
-                _ => pair.import(),
+                17 | 18 => harness.finish_compaction(),
+                19 => harness.restart(),
+                20 => harness.import_interrupted(),
+                _ => harness.import(),
             }
         }
-        pair.finish_compaction();
+        harness.finish_compaction();
     }
 }
 
-fn put_short(writer: &mut crate::Writer<'_, MemEngine>, value: &'static str) {
+fn put_short(writer: &mut Writer<'_, MemEngine>, value: &'static str) {
     let request = PutRequest {
         key: "k".into(),
         value: value.into(),
@@ -1141,7 +1227,7 @@ fn put_short(writer: &mut crate::Writer<'_, MemEngine>, value: &'static str) {
 }
 
 #[test]
-fn a_dropped_batch_leaves_nothing_in_the_cache_of_the_writer() {
+fn dropped_batch_leaves_no_cached_version() {
     let mut store = Store::open(Arc::new(MemEngine::default())).unwrap();
     for (value, is_committed) in [("1", true), ("dropped", false), ("2", true)] {
         let mut writer = store.begin();
@@ -1156,7 +1242,7 @@ fn a_dropped_batch_leaves_nothing_in_the_cache_of_the_writer() {
 }
 
 #[test]
-fn previous_values_are_read_on_demand_also_if_the_batch_compacts_them() {
+fn previous_values_survive_compaction_in_same_batch() {
     let mut store = Store::open(Arc::new(MemEngine::default())).unwrap();
     let mut writer = store.begin();
     put_short(&mut writer, "1");
@@ -1170,7 +1256,7 @@ fn previous_values_are_read_on_demand_also_if_the_batch_compacts_them() {
         store.compaction_step().unwrap();
     }
     let previous = |revisions: Vec<RevisionEvents>| -> Vec<_> {
-        let events = revisions.into_iter().flat_map(|of| of.events);
+        let events = revisions.into_iter().flat_map(|revision| revision.events);
         let value = |kv: Bytes| crate::reader::decode_kv(&kv).unwrap().value;
         events.map(|event| event.prev.map(value)).collect()
     };
@@ -1184,18 +1270,20 @@ fn previous_values_are_read_on_demand_also_if_the_batch_compacts_them() {
 
 /// With enough keys that buckets split and merge, so that their cached lists decide whether a put creates its key.
 #[test]
-fn puts_find_their_keys_after_splits_merges_and_dropped_batches() {
+fn puts_find_keys_after_splits_and_merges() {
     let mut rng = StdRng::seed_from_u64(3);
     let mut store = Store::open(Arc::new(MemEngine::default())).unwrap();
     let mut versions = BTreeMap::<Bytes, i64>::new();
     let key_of = |n: u16| Bytes::copy_from_slice(&n.to_be_bytes());
-    let mut listed = 0;
+    let mut cached_lists = 0;
     for round in 1..400 {
         let keys: Vec<_> = (0..60).map(|_| key_of(rng.random_range(0..3000))).collect();
         store
             .prefetch(keys[..20].iter().map(|key| &key[..]).collect())
             .unwrap();
-        let (mut writer, mut next) = (store.begin(), versions.clone());
+
+        let mut writer = store.begin();
+        let mut next = versions.clone();
         if round % 5 == 0 {
             let from = rng.random_range(0..3000);
             let deleted = key_of(from)..key_of(from + 400);
@@ -1207,6 +1295,7 @@ fn puts_find_their_keys_after_splits_merges_and_dropped_batches() {
             };
             writer.delete_range(&delete).unwrap();
         }
+
         for key in keys {
             *next.entry(key.clone()).or_default() += 1;
             writer
@@ -1219,6 +1308,7 @@ fn puts_find_their_keys_after_splits_merges_and_dropped_batches() {
         if round % 75 == 0 {
             continue;
         }
+
         let all = RangeRequest {
             key: key_of(0),
             range_end: key_of(u16::MAX),
@@ -1227,12 +1317,14 @@ fn puts_find_their_keys_after_splits_merges_and_dropped_batches() {
         let found = writer.range(&all).unwrap().kvs;
         versions = found.into_iter().map(|kv| (kv.key, kv.version)).collect();
         assert_eq!(versions, next);
+
         let counts = writer.commit().unwrap().view.counts;
         assert_eq!(counts.total(), versions.len() as u64);
-        listed += counts
+        cached_lists += counts
             .buckets()
             .filter(|(first, _)| store.bucket_keys.get(first).is_some())
             .count();
     }
-    assert!(listed > 1000, "{listed}");
+
+    assert!(cached_lists > 1000, "{cached_lists}");
 }

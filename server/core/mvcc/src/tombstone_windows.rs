@@ -14,14 +14,14 @@ const WINDOW_REVISIONS: i64 = if cfg!(test) { 2 } else { 256 };
 
 /// The windows of revisions that may have a tombstone.
 #[derive(Debug)]
-pub(crate) struct Suspects {
+pub(crate) struct TombstoneWindows {
     /// The first revision of each.
     windows: BTreeSet<i64>,
     /// The change of the last row, if it may be a deletion. The next row may clear it.
     last: Option<Revision>,
 }
 
-impl Suspects {
+impl TombstoneWindows {
     /// The compaction up to `compacted` has left the tombstones of that revision, and deleted their history.
     pub fn since(compacted: i64) -> Self {
         Self {
@@ -41,8 +41,8 @@ impl Suspects {
     /// After the last row: the revisions to read, in ascending order, with gaps between them.
     pub fn into_ranges(mut self) -> impl Iterator<Item = Range<i64>> {
         self.add(Revision::NONE, Revision::NONE);
-        let windows = self.windows.into_iter();
-        windows
+        self.windows
+            .into_iter()
             .map(|start| start..start.saturating_add(WINDOW_REVISIONS))
             .coalesce(|a, b| {
                 if a.end == b.start {
@@ -63,8 +63,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_last_change_in_the_life_of_a_key_is_a_suspect() {
-        let mut suspects = Suspects::since(4);
+    fn only_last_change_of_key_is_candidate() {
+        let mut tombstone_windows = TombstoneWindows::since(4);
         let keys: [&[(i64, i64)]; 4] = [
             // Created.
             &[(10, 0)],
@@ -75,8 +75,11 @@ mod tests {
             &[(40, 0), (50, 40)],
         ];
         for (change, superseded) in keys.concat() {
-            suspects.add(Revision::start(change), Revision::start(superseded));
+            tombstone_windows.add(Revision::start(change), Revision::start(superseded));
         }
-        assert_eq!(suspects.into_ranges().collect_vec(), [4..6, 20..24, 50..52]);
+        assert_eq!(
+            tombstone_windows.into_ranges().collect_vec(),
+            [4..6, 20..24, 50..52]
+        );
     }
 }

@@ -18,16 +18,16 @@ use proto::{
 use crate::{
     engine::{Engine, Family, Read},
     error::Error,
-    newest::Newest,
-    reader::{Keys, Reader, decode_kv},
+    newest::VersionInfo,
+    reader::{KeyRange, Reader, decode_kv},
     rows,
     write::Writer,
 };
 
 /// The branch that a transaction takes, with those of its nested transactions, in order.
-pub(crate) struct Path {
+pub(crate) struct BranchPath {
     succeeded: bool,
-    nested: Vec<Path>,
+    nested: Vec<BranchPath>,
 }
 
 /// Whether it changes nothing and so need not go through the log. A nested transaction counts as a change, as in etcd.
@@ -46,7 +46,7 @@ pub fn is_serializable(r: &TxnRequest) -> bool {
     r.success.iter().chain(&r.failure).all(serializable)
 }
 
-impl Path {
+impl BranchPath {
     /// Evaluates all compares.
     pub fn evaluate<R: Read>(reader: &Reader<'_, R>, r: &TxnRequest) -> Result<Self, Error> {
         let mut succeeded = true;
@@ -74,15 +74,15 @@ impl Path {
         &self,
         reader: &Reader<'_, R>,
         r: &'r TxnRequest,
-        deleted: &mut Vec<Keys<'r>>,
+        deleted: &mut Vec<KeyRange<'r>>,
     ) -> Result<(), Error> {
         let mut nested = self.nested.iter();
         for op in branch(r, self.succeeded) {
             match &op.request {
                 Some(Request::RequestRange(range)) => match range.revision {
                     0 => {}
-                    at if at > reader.revision => return Err(Error::FutureRevision),
-                    at if at < reader.compacted => return Err(Error::Compacted),
+                    revision if revision > reader.revision => return Err(Error::FutureRevision),
+                    revision if revision < reader.compacted => return Err(Error::Compacted),
                     _ => {}
                 },
                 Some(Request::RequestPut(put)) => {
@@ -91,15 +91,15 @@ impl Path {
                     }
                     // An earlier delete, whose range etcd's static check misses, may remove the key whose value or
                     // lease the put keeps.
-                    let gone = || deleted.iter().any(|keys| keys.contains(&put.key));
+                    let is_deleted = || deleted.iter().any(|keys| keys.contains(&put.key));
                     if (put.ignore_value || put.ignore_lease)
-                        && (reader.current(&put.key)?.is_none() || gone())
+                        && (reader.current(&put.key)?.is_none() || is_deleted())
                     {
                         return Err(Error::KeyNotFound);
                     }
                 }
                 Some(Request::RequestDeleteRange(delete)) => {
-                    deleted.push(Keys::new(&delete.key, &delete.range_end));
+                    deleted.push(KeyRange::new(&delete.key, &delete.range_end));
                 }
                 Some(Request::RequestTxn(txn)) => {
                     if let Some(path) = nested.next() {
@@ -183,20 +183,20 @@ fn branch(r: &TxnRequest, succeeded: bool) -> &[RequestOp] {
 }
 
 fn compare_range<R: Read>(reader: &Reader<'_, R>, compare: &Compare) -> Result<bool, Error> {
-    let keys = Keys::new(&compare.key, &compare.range_end);
-    let of_value = compare.target == CompareTarget::Value as i32;
+    let keys = KeyRange::new(&compare.key, &compare.range_end);
+    let compares_value = compare.target == CompareTarget::Value as i32;
     if keys.single
-        && !of_value
+        && !compares_value
         && let Some(known) = reader.newest.and_then(|cache| cache.get(keys.lower))
     {
-        let kv = known.map(Newest::to_key_value).unwrap_or_default();
+        let kv = known.map(VersionInfo::to_key_value).unwrap_or_default();
         return Ok(compare_key(compare, &kv));
     }
 
     // Every member does this, so the values of a range must not be in memory together.
     let mut holds = None;
     reader.visit_current(keys, |current| {
-        let kv = if of_value && current.encoded.is_none() {
+        let kv = if compares_value && current.encoded.is_none() {
             decode_kv(&reader.version(current.revision)?)?
         } else {
             current.kv
@@ -204,45 +204,45 @@ fn compare_range<R: Read>(reader: &Reader<'_, R>, compare: &Compare) -> Result<b
         Ok(*holds.insert(compare_key(compare, &kv)))
     })?;
     // A missing key has no value, so no comparison of values holds.
-    Ok(holds.unwrap_or_else(|| !of_value && compare_key(compare, &KeyValue::default())))
+    Ok(holds.unwrap_or_else(|| !compares_value && compare_key(compare, &KeyValue::default())))
 }
 
 /// Evaluates a comparison. An operand of another kind than the target counts as zero or empty. An unknown target
 /// compares as equal, and an unknown operator holds: etcd does the same, and members must agree.
 fn compare_key(compare: &Compare, kv: &KeyValue) -> bool {
-    let with = compare.target_union.as_ref();
+    let operand = compare.target_union.as_ref();
     let Ok(target) = CompareTarget::try_from(compare.target) else {
-        return holds_for(compare, Ordering::Equal);
+        return is_satisfied_by(compare, Ordering::Equal);
     };
     let order = match target {
         CompareTarget::Value => {
-            let value = match with {
+            let value = match operand {
                 Some(TargetUnion::Value(value)) => &value[..],
                 _ => &[],
             };
             kv.value[..].cmp(value)
         }
-        CompareTarget::Create => kv.create_revision.cmp(&match with {
+        CompareTarget::Create => kv.create_revision.cmp(&match operand {
             Some(TargetUnion::CreateRevision(n)) => *n,
             _ => 0,
         }),
-        CompareTarget::Mod => kv.mod_revision.cmp(&match with {
+        CompareTarget::Mod => kv.mod_revision.cmp(&match operand {
             Some(TargetUnion::ModRevision(n)) => *n,
             _ => 0,
         }),
-        CompareTarget::Version => kv.version.cmp(&match with {
+        CompareTarget::Version => kv.version.cmp(&match operand {
             Some(TargetUnion::Version(n)) => *n,
             _ => 0,
         }),
-        CompareTarget::Lease => kv.lease.cmp(&match with {
+        CompareTarget::Lease => kv.lease.cmp(&match operand {
             Some(TargetUnion::Lease(n)) => *n,
             _ => 0,
         }),
     };
-    holds_for(compare, order)
+    is_satisfied_by(compare, order)
 }
 
-fn holds_for(compare: &Compare, order: Ordering) -> bool {
+fn is_satisfied_by(compare: &Compare, order: Ordering) -> bool {
     match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => order.is_eq(),
         Ok(CompareResult::NotEqual) => order.is_ne(),

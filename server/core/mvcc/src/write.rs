@@ -22,13 +22,13 @@ use crate::{
     error::Error,
     event::EventKind,
     key_value::KeyValueRef,
-    newest::{Newest, NewestCache},
+    newest::{VersionCache, VersionInfo},
     overlay::{Overlaid, Overlay},
-    reader::{Allowance, Keys, Reader, ScanOutput},
+    reader::{KeyRange, ReadBudget, Reader, ScanOutput},
     revision::{Revision, RowKey},
     rows::{self, Counters, Superseded},
     store::{Store, View},
-    txn::{self, Path},
+    txn::{self, BranchPath},
 };
 
 /// The bytes that a put adds to a batch besides its request, if its key is short.
@@ -48,7 +48,7 @@ pub struct Writer<'a, E: Engine> {
     compacted: i64,
     /// Compactions of this batch, in order.
     compactions: Vec<i64>,
-    newest: NewestCache,
+    newest: VersionCache,
     bucket_keys: BucketKeys,
     changes: Vec<Change>,
     /// Where the changes of the request under way begin. They share one revision.
@@ -109,7 +109,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     }
 
     /// Whether the responses since [`Writer::limit_response`] have all their KeyValues.
-    pub fn is_response_whole(&self) -> bool {
+    pub fn is_response_complete(&self) -> bool {
         self.response_limit.is_some()
     }
 
@@ -156,7 +156,7 @@ impl<'a, E: Engine> Writer<'a, E> {
             newest: Some(&self.newest),
             revision: self.visible_revision(),
             compacted: self.compacted,
-            allowance: Allowance::default(),
+            budget: ReadBudget::default(),
         }
     }
 
@@ -170,16 +170,17 @@ impl<'a, E: Engine> Writer<'a, E> {
         };
         let rows = self.rows();
         let reader = Reader {
-            allowance: Allowance::new(limit),
+            budget: ReadBudget::new(limit),
             ..self.reader(&rows)
         };
-        let (part, left) = (read(&reader), reader.allowance.left());
+        let part = read(&reader);
+        let remaining = reader.budget.remaining();
         if matches!(part, Err(Error::TooLong)) {
             self.response_limit = None;
             return Ok(T::default());
         }
-        self.response_limit = Some(left);
-        self.response_bytes += limit - left;
+        self.response_limit = Some(remaining);
+        self.response_bytes += limit - remaining;
         part
     }
 
@@ -200,7 +201,7 @@ impl<'a, E: Engine> Writer<'a, E> {
             return Err(Error::LeaseNotFound);
         }
         let response = self.put_one(r)?;
-        self.finish();
+        self.finish_request();
         Ok(response)
     }
 
@@ -210,7 +211,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     /// An engine error.
     pub fn delete_range(&mut self, r: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
         let response = self.delete_keys(r)?;
-        self.finish();
+        self.finish_request();
         Ok(response)
     }
 
@@ -222,13 +223,13 @@ impl<'a, E: Engine> Writer<'a, E> {
         let path = {
             let rows = self.rows();
             let reader = self.reader(&rows);
-            let path = Path::evaluate(&reader, r)?;
+            let path = BranchPath::evaluate(&reader, r)?;
             path.check(&reader, r)?;
             path
         };
         let mut response = path.run(self, r)?;
         txn::set_revision(&mut response, self.visible_revision());
-        self.finish();
+        self.finish_request();
         Ok(response)
     }
 
@@ -265,7 +266,7 @@ impl<'a, E: Engine> Writer<'a, E> {
             self.delete_one(key)?;
             deleted(key);
         }
-        self.finish();
+        self.finish_request();
         Ok(keys.len())
     }
 
@@ -327,6 +328,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         batch.put(Family::Meta, rows::COUNTERS_KEY, self.counters.encode());
         batch.prepare_large_families();
         let batch = Arc::new(batch);
+
         let compacts = !self.compactions.is_empty();
         if compacts {
             failpoint::COMPACT_BEFORE_COMMIT_SCHEDULED.hit();
@@ -337,6 +339,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         if compacts {
             failpoint::COMPACT_AFTER_COMMIT_SCHEDULED.hit();
         }
+
         let compaction_hash = self.store.publish(
             self.counts,
             self.counters,
@@ -351,38 +354,43 @@ impl<'a, E: Engine> Writer<'a, E> {
     }
 
     /// Ends a request: its changes become a revision.
-    fn finish(&mut self) {
+    fn finish_request(&mut self) {
         self.counters.revision = self.visible_revision();
         self.request_start = self.changes.len();
     }
 
     /// A put that is part of a larger request.
     pub(crate) fn put_one(&mut self, r: &PutRequest) -> Result<PutResponse, Error> {
-        let returns_previous = r.prev_kv && self.is_response_whole();
+        let returns_previous = r.prev_kv && self.is_response_complete();
         let (old, prev) = if r.ignore_value || r.ignore_lease || returns_previous {
             let old = self.read_old_version(&r.key)?;
-            let encoded = old.as_ref().and_then(|old| old.encoded.as_ref());
-            let prev = encoded.map(decode).transpose()?;
+            let prev = old
+                .as_ref()
+                .and_then(|old| old.encoded.as_ref())
+                .map(decode)
+                .transpose()?;
             (old, prev)
         } else {
             let is_absent = || self.counts.lacks(&self.bucket_keys, &r.key);
             (self.old_version(&r.key, is_absent)?, None)
         };
-        let kept = || prev.as_ref().ok_or(Error::KeyNotFound);
+
+        let existing = || prev.as_ref().ok_or(Error::KeyNotFound);
         let value = if r.ignore_value {
-            &kept()?.value
+            &existing()?.value
         } else {
             &r.value
         };
         let lease = if r.ignore_lease {
-            kept()?.lease
+            existing()?.lease
         } else {
             r.lease
         };
+
         self.write_version(&r.key, value, lease, old)?;
         let prev_kv = match prev.filter(|_| returns_previous) {
             Some(kv) => self.read_response(|reader| {
-                reader.allowance.spend(kv.encoded_len())?;
+                reader.budget.spend(kv.encoded_len())?;
                 Ok(Some(kv))
             })?,
             None => None,
@@ -398,7 +406,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         &mut self,
         r: &DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Error> {
-        let keys = Keys::new(&r.key, &r.range_end);
+        let keys = KeyRange::new(&r.key, &r.range_end);
         let prev_kvs = if r.prev_kv {
             self.read_response(|reader| {
                 reader.collect(keys, reader.revision, None, ScanOutput::Values)
@@ -424,7 +432,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     }
 
     /// The keys of a range with their newest versions. It keeps no value: a range may be larger than the memory.
-    fn newest_versions(&self, keys: Keys<'_>) -> Result<Vec<(Vec<u8>, Newest)>, Error> {
+    fn newest_versions(&self, keys: KeyRange<'_>) -> Result<Vec<(Vec<u8>, VersionInfo)>, Error> {
         let rows = self.rows();
         let reader = self.reader(&rows);
         let mut found = Vec::new();
@@ -434,7 +442,7 @@ impl<'a, E: Engine> Writer<'a, E> {
                 Some(cached) => cached.length,
                 None => reader.encoded_key_value(&current)?.len(),
             };
-            let newest = Newest::of(current.revision, &KeyValueRef::of(&current.kv), length);
+            let newest = VersionInfo::of(current.revision, &KeyValueRef::of(&current.kv), length);
             found.push((key.into(), newest));
             Ok(true)
         })?;
@@ -467,7 +475,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         let encoded = reader.encoded_key_value(&current)?;
         let kv = KeyValueRef::of(&current.kv);
         Ok(Some(OldVersion {
-            newest: Newest::of(current.revision, &kv, encoded.len()),
+            newest: VersionInfo::of(current.revision, &kv, encoded.len()),
             encoded: Some(encoded),
         }))
     }
@@ -497,25 +505,29 @@ impl<'a, E: Engine> Writer<'a, E> {
             lease,
         };
         let length = kv.encoded_len();
+
+        // The row of family `cur`.
         let batch = &mut self.overlay.batch;
         let stored_key = batch.copy(key);
         // A short KeyValue is stored once, for the rows of both `cur` and `key`.
         let head = batch.append(|out| {
             rows::write_cur_head(out, revision, length);
-            if length > rows::WHOLE_BYTES {
+            if length > rows::MAX_INLINE_BYTES {
                 kv.without_value().write(out);
             }
         });
         let encoded = batch.append(|out| kv.write(out));
-        let is_whole = length <= rows::WHOLE_BYTES;
-        let row = if is_whole {
+        let is_inline = length <= rows::MAX_INLINE_BYTES;
+        let row = if is_inline {
             head.through(encoded)
         } else {
             head
         };
         batch.push(Family::Cur, stored_key, Some(row));
         self.newest
-            .set(key, Some(Newest::of(revision, &kv, length)));
+            .set(key, Some(VersionInfo::of(revision, &kv, length)));
+
+        // The rows of families `key` and `hist`, the count of keys, and the lease.
         self.write_change(revision, false, key, encoded, before)?;
         let create = before.is_none();
         if create {
@@ -524,7 +536,7 @@ impl<'a, E: Engine> Writer<'a, E> {
                 .count_created(base, &mut self.overlay, &mut self.bucket_keys, key)?;
         }
         self.move_lease(key, before.map_or(0, |old| old.lease), lease);
-        self.record(EventKind::Put { create }, stored_key, encoded, old);
+        self.record_change(EventKind::Put { create }, stored_key, encoded, old);
         Ok(())
     }
 
@@ -551,7 +563,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         self.counts
             .count_deleted(&mut self.overlay, &mut self.bucket_keys, key)?;
         self.move_lease(key, old.newest.lease, 0);
-        self.record(EventKind::Delete, stored_key, for_event, Some(old));
+        self.record_change(EventKind::Delete, stored_key, for_event, Some(old));
         Ok(())
     }
 
@@ -562,7 +574,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         tombstone: bool,
         key: &[u8],
         encoded: Span,
-        old: Option<Newest>,
+        old: Option<VersionInfo>,
     ) -> Result<(), Error> {
         let superseded = match old {
             Some(old) => {
@@ -579,6 +591,7 @@ impl<'a, E: Engine> Writer<'a, E> {
                 row_bytes: 0,
             },
         };
+
         let row = RowKey {
             revision,
             tombstone,
@@ -600,33 +613,37 @@ impl<'a, E: Engine> Writer<'a, E> {
         }
         let batch = &mut self.overlay.batch;
         if from != 0 {
-            batch.delete(Family::LeaseKey, rows::lease_item(from, key));
+            batch.delete(Family::LeaseKey, rows::lease_attachment_key(from, key));
         }
         if to != 0 {
-            batch.put(Family::LeaseKey, rows::lease_item(to, key), []);
+            batch.put(Family::LeaseKey, rows::lease_attachment_key(to, key), []);
         }
     }
 
     /// Records a change for watchers. Its event shows the version before the whole request.
-    fn record(&mut self, kind: EventKind, key: Span, kv: Span, old: Option<OldVersion>) {
+    fn record_change(&mut self, kind: EventKind, key: Span, kv: Span, old: Option<OldVersion>) {
         let length = match kind {
             EventKind::Put { .. } => kv.range().len(),
             EventKind::Delete => 0,
         };
         let growth = length as i64 - old.as_ref().map_or(0, |old| old.newest.length as i64);
+
         let previous = old.and_then(|OldVersion { newest, encoded }| {
             if newest.revision.main <= self.counters.revision {
                 let kept = encoded.filter(|encoded| {
                     self.previous_bytes += encoded.len();
                     self.previous_bytes <= MAX_PREVIOUS_BYTES
                 });
-                return Some(kept.map_or(Previous::At(newest.revision), Previous::Read));
+                return Some(kept.map_or(Previous::Unread(newest.revision), Previous::Read));
             }
             let batch = &self.overlay.batch;
-            let mut earlier = self.request_changes().iter();
-            let earlier = earlier.find(|change| batch.read(change.key) == batch.read(key));
+            let earlier = self
+                .request_changes()
+                .iter()
+                .find(|change| batch.read(change.key) == batch.read(key));
             earlier?.previous.clone()
         });
+
         self.changes.push(Change {
             revision: self.counters.revision + 1,
             kind,
@@ -640,7 +657,7 @@ impl<'a, E: Engine> Writer<'a, E> {
 
 /// The version that a change supersedes.
 struct OldVersion {
-    newest: Newest,
+    newest: VersionInfo,
     /// Its KeyValue, if that was read.
     encoded: Option<Bytes>,
 }
@@ -658,9 +675,10 @@ pub(crate) fn first_lease_keys<R: Read>(
 ) -> Result<Vec<Bytes>, Error> {
     let lower = rows::lease_key(lease);
     // The rows of the next lease begin with its ID. The highest ID has no next one.
-    let upper = u64::from_be_bytes(lease.to_be_bytes()).checked_add(1);
-    let upper = upper.map(u64::to_be_bytes);
-    let upper = upper.as_ref().map(|upper| &upper[..]);
+    let next_lease = u64::from_be_bytes(lease.to_be_bytes())
+        .checked_add(1)
+        .map(u64::to_be_bytes);
+    let upper = next_lease.as_ref().map(|id| &id[..]);
     let mut cursor = rows.scan(Family::LeaseKey, &lower, upper, Direction::Ascending)?;
     let mut keys = Vec::new();
     while cursor.is_valid() && keys.len() < limit {

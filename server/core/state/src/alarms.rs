@@ -15,7 +15,10 @@ pub struct Alarms {
 /// An alarm's name as etcd reports it. For an unknown type, that is its number.
 pub fn alarm_name(alarm: i32) -> String {
     let known = AlarmType::try_from(alarm);
-    known.map_or_else(|_| alarm.to_string(), |of| of.as_str_name().to_owned())
+    known.map_or_else(
+        |_| alarm.to_string(),
+        |known| known.as_str_name().to_owned(),
+    )
 }
 
 impl Alarms {
@@ -43,16 +46,18 @@ impl Alarms {
     /// Clears an alarm; `None` when it was not raised.
     pub(crate) fn clear(&mut self, member_id: u64, alarm: impl Into<i32>) -> Option<AlarmMember> {
         let alarm = alarm.into();
-        let was = self.raised.remove(&(alarm, member_id));
-        was.then(|| alarm_member(member_id, alarm))
+        let was_raised = self.raised.remove(&(alarm, member_id));
+        was_raised.then(|| alarm_member(member_id, alarm))
     }
 
     /// The alarms of a type; of all types for `None`.
     pub fn of(&self, alarm: impl Into<i32>) -> Vec<AlarmMember> {
         let alarm = alarm.into();
-        let wanted = |of: &&(i32, u64)| alarm == AlarmType::None as i32 || of.0 == alarm;
-        let raised = self.raised.iter().filter(wanted);
-        raised
+        let matches_type =
+            |raised: &&(i32, u64)| alarm == AlarmType::None as i32 || raised.0 == alarm;
+        self.raised
+            .iter()
+            .filter(matches_type)
             .map(|(alarm, id)| alarm_member(*id, *alarm))
             .collect()
     }
@@ -64,7 +69,7 @@ impl Alarms {
 
     /// Whether any member has raised an alarm of a type.
     pub fn is_raised(&self, alarm: AlarmType) -> bool {
-        self.raised.iter().any(|of| of.0 == alarm as i32)
+        self.raised.iter().any(|raised| raised.0 == alarm as i32)
     }
 }
 
@@ -90,8 +95,10 @@ mod tests {
         alarms.raise(2, AlarmType::Corrupt);
         assert_eq!(alarms.of(AlarmType::Nospace), [raised]);
         assert_eq!(alarms.of(AlarmType::None).len(), 2);
-        let rows = alarms.of(AlarmType::None).into_iter();
-        let rows = rows.map(|alarm| alarm_key(&alarm));
+        let rows = alarms
+            .of(AlarmType::None)
+            .into_iter()
+            .map(|alarm| alarm_key(&alarm));
         assert_eq!(Alarms::load(rows), Ok(alarms.clone()));
         assert_eq!(alarms.clear(1, AlarmType::Nospace), Some(raised));
         assert!(!alarms.is_raised(AlarmType::Nospace));

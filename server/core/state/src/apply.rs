@@ -47,7 +47,7 @@ pub(crate) struct Batch<'a, E: Engine> {
     /// What will be published; its view comes with the commit.
     pub next: Published<E::Snapshot>,
     pub now: Duration,
-    pub wanted: &'a dyn Fn(u64) -> bool,
+    pub is_awaited: &'a dyn Fn(u64) -> bool,
     pub max_response_bytes: usize,
     pub replies: Vec<(u64, Result<Reply, Error>)>,
     pub beyond_quota: Vec<u64>,
@@ -63,39 +63,43 @@ type ApplyResult = Result<Result<Reply, Error>, Fatal>;
 impl<E: Engine> Batch<'_, E> {
     /// Applies a normal entry.
     pub fn apply_request(&mut self, data: Bytes, index: u64) -> Result<(), Fatal> {
-        let bad = |reason: String| Fatal::Entry { index, reason };
-        let request = request::decode(data.clone());
-        let request = request.or_else(|error| v2request::translate(data).ok_or(error));
-        let request = request.map_err(|error| bad(format!("no request: {error}")))?;
+        let fatal = |reason: String| Fatal::Entry { index, reason };
+        let request = request::decode(data.clone())
+            .or_else(|error| v2request::translate(data).ok_or(error))
+            .map_err(|error| fatal(format!("no request: {error}")))?;
         let header = request.header.clone().unwrap_or_default();
         let id = match request.id {
-            0 if request.header.is_none() => return Err(bad("a request without an ID".to_owned())),
+            0 if request.header.is_none() => {
+                return Err(fatal("a request without an ID".to_owned()));
+            }
             0 => header.id,
             id => id,
         };
+
         let beyond_quota = self.is_beyond_quota(&request);
         let op = counts::operation_name(&request);
 
         // Only the member that was asked reads rows for a response. The others, and a replay, only make the changes.
-        let is_skipped = returns_rows(&request) && !(self.wanted)(id);
+        let is_skipped = returns_rows(&request) && !(self.is_awaited)(id);
         let limit = (!is_skipped).then_some(self.max_response_bytes);
         self.writer.limit_response(limit);
         let answer = match self.find_rejection(header, &request)? {
             Some(refusal) => Err(refusal),
             None => self.dispatch(request, index)?,
         };
-        let well = matches!(answer, Ok(_) | Err(Error::Compacted));
-        self.counts.count_request(op, well && !beyond_quota);
+
+        let succeeded = matches!(answer, Ok(_) | Err(Error::Compacted));
+        self.counts.count_request(op, succeeded && !beyond_quota);
 
         if answer.is_ok() && beyond_quota {
             // As in etcd, the request is applied, but its caller gets `NoSpace`.
-            let known = self.next.alarms.is_raised(AlarmType::Nospace);
-            if known {
+            let is_alarm_raised = self.next.alarms.is_raised(AlarmType::Nospace);
+            if is_alarm_raised {
                 self.replies.push((id, Err(Error::NoSpace)))
             } else {
                 self.beyond_quota.push(id)
             }
-        } else if answer.is_err() || self.writer.is_response_whole() {
+        } else if answer.is_err() || self.writer.is_response_complete() {
             self.replies.push((id, answer));
         } else if is_skipped {
             self.replies.push((id, Ok(Reply::Done)));
@@ -111,35 +115,36 @@ impl<E: Engine> Batch<'_, E> {
         header: RequestHeader,
         r: &InternalRaftRequest,
     ) -> Result<Option<Error>, Fatal> {
-        let by = AuthInfo {
+        let caller = AuthInfo {
             username: header.username,
             revision: header.auth_revision,
         };
         let auth = &self.next.auth;
-        if let Err(refusal) = auth.check_admin_request(&by, r) {
+        if let Err(refusal) = auth.check_admin_request(&caller, r) {
             return Ok(Some(refusal));
         }
-        if let Some(alarm) = self.alarm_against(r) {
+        if let Some(alarm) = self.find_blocking_alarm(r) {
             return Ok(Some(alarm));
         }
         if !auth.is_enabled() {
             return Ok(None);
         }
-        let failed = Cell::new(None);
-        let refusal = auth.check(&by, r, &|lease| match self.writer.lease_keys(lease) {
+
+        let store_error = Cell::new(None);
+        let refusal = auth.check(&caller, r, &|lease| match self.writer.lease_keys(lease) {
             Ok(keys) => keys,
             Err(error) => {
-                failed.set(Some(error));
+                store_error.set(Some(error));
                 Vec::new()
             }
         });
-        match failed.take() {
+        match store_error.take() {
             Some(error) => Err(error.into()),
             None => Ok(refusal.err()),
         }
     }
 
-    fn alarm_against(&self, r: &InternalRaftRequest) -> Option<Error> {
+    fn find_blocking_alarm(&self, r: &InternalRaftRequest) -> Option<Error> {
         let writes = r.put.is_some()
             || r.delete_range.is_some()
             || r.txn.is_some()
@@ -185,7 +190,7 @@ impl<E: Engine> Batch<'_, E> {
             return Ok(Ok(Reply::Done));
         }
         if let Some(r) = r.range {
-            self.counts.ranges += u64::from(self.writer.is_response_whole());
+            self.counts.ranges += u64::from(self.writer.is_response_complete());
             return split_fatal(self.writer.range(&r).map(Reply::Range));
         }
         if let Some(r) = r.put {
@@ -239,25 +244,28 @@ impl<E: Engine> Batch<'_, E> {
                 request: "this request, which a newer etcd may have written",
             });
         }
+
         let header = header(self.writer.revision());
-        let done = match auth::apply(&mut self.next.auth, r, index, header) {
-            Ok(done) => done,
+        let outcome = match auth::apply(&mut self.next.auth, r, index, header) {
+            Ok(outcome) => outcome,
             Err(refusal) => return Ok(Err(refusal)),
         };
-        for (family, key, row) in done.rows {
+
+        for (family, key, row) in outcome.rows {
             match row {
                 Some(row) => self.put_row(family, &key, row)?,
                 None => self.delete_row(family, &key)?,
             }
         }
+
         let mut tokens = lock(self.tokens);
-        match done.tokens {
+        match outcome.tokens {
             Some(TokenChange::Enabled(enabled)) => tokens.set_enabled(enabled),
             Some(TokenChange::Assign { token, user }) => tokens.assign(&token, &user, self.now),
             Some(TokenChange::Invalidate(user)) => tokens.invalidate(&user),
             None => {}
         }
-        Ok(Ok(Reply::Auth(done.reply)))
+        Ok(Ok(Reply::Auth(outcome.reply)))
     }
 
     fn grant(&mut self, r: LeaseGrantRequest) -> ApplyResult {
@@ -306,11 +314,11 @@ impl<E: Engine> Batch<'_, E> {
 
     fn checkpoint(&mut self, r: LeaseCheckpointRequest) -> ApplyResult {
         let version = self.next.cluster_version;
-        let kept = version.is_some_and(|version| version >= STORAGE_VERSION_SINCE);
+        let is_persisted = version.is_some_and(|version| version >= STORAGE_VERSION_SINCE);
         for checkpoint in r.checkpoints {
             let id = checkpoint.id;
             let mut lessor = lock(self.lessor);
-            if lessor.checkpoint(id, checkpoint.remaining_ttl, self.now) && kept {
+            if lessor.checkpoint(id, checkpoint.remaining_ttl, self.now) && is_persisted {
                 self.write_lease(lessor, id)?;
             }
         }
@@ -322,11 +330,11 @@ impl<E: Engine> Batch<'_, E> {
             header: header(self.writer.revision()),
             alarms: Vec::new(),
         };
-        let of = r.alarm;
+        let alarm_type = r.alarm;
         match AlarmAction::try_from(r.action) {
-            Ok(AlarmAction::Get) => response.alarms = self.next.alarms.of(of),
-            Ok(AlarmAction::Activate) if of != AlarmType::None as i32 => {
-                let alarm = Arc::make_mut(&mut self.next.alarms).raise(r.member_id, of);
+            Ok(AlarmAction::Get) => response.alarms = self.next.alarms.of(alarm_type),
+            Ok(AlarmAction::Activate) if alarm_type != AlarmType::None as i32 => {
+                let alarm = Arc::make_mut(&mut self.next.alarms).raise(r.member_id, alarm_type);
                 let key = alarm_key(&alarm);
                 self.put_row(Family::Alarm, &key, Bytes::new())?;
                 response.alarms.push(alarm);
@@ -334,7 +342,7 @@ impl<E: Engine> Batch<'_, E> {
             // An unknown action does nothing here. It crashes the etcd that receives it.
             Ok(AlarmAction::Activate) | Err(_) => {}
             Ok(AlarmAction::Deactivate) => {
-                let cleared = Arc::make_mut(&mut self.next.alarms).clear(r.member_id, of);
+                let cleared = Arc::make_mut(&mut self.next.alarms).clear(r.member_id, alarm_type);
                 if let Some(alarm) = cleared {
                     self.delete_row(Family::Alarm, &alarm_key(&alarm))?;
                     response.alarms.push(alarm);
@@ -407,6 +415,7 @@ impl<E: Engine> Batch<'_, E> {
             });
             return Ok(());
         }
+
         let changed = Arc::make_mut(&mut self.next.members).apply(&member);
         match changed {
             Some(member) => {
@@ -414,15 +423,16 @@ impl<E: Engine> Batch<'_, E> {
                 self.put_row(Family::Members, &key, row)?;
             }
             None => {
-                if let MemberChange::Remove(node) = member {
-                    let key = members::member_key(node);
+                if let MemberChange::Remove(removed_id) = member {
+                    let key = members::member_key(removed_id);
                     self.delete_row(Family::Members, &key)?;
                     let removed = Bytes::from_static(members::REMOVED);
                     self.put_row(Family::MembersRemoved, &key, removed)?;
-                    self.removed_self |= node == self.options.member_id;
+                    self.removed_self |= removed_id == self.options.member_id;
                 }
             }
         }
+
         self.write_conf_state()?;
         let members = Arc::clone(&self.next.members);
         self.replies.push((id, Ok(Reply::Members(members))));

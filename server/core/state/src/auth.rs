@@ -152,22 +152,26 @@ impl Auth {
         let with_password = || self.users.values().filter(|user| !user.password.is_empty());
         let mut hasher = DefaultHasher::new();
         name.hash(&mut hasher);
-        let at = hasher
+        let index = hasher
             .finish()
             .checked_rem(with_password().count() as u64)?;
-        let user = with_password().nth(at as usize)?;
+        let user = with_password().nth(index as usize)?;
         Some(user.password.clone())
     }
 
     /// Recomputes each user's permissions from the user's roles.
     fn refresh(&mut self) {
-        let of = |user: &User| {
-            let roles = user.roles.iter();
-            let roles = roles.filter_map(|role| self.roles.get(role.as_bytes()));
+        let grants_of = |user: &User| {
+            let roles = user
+                .roles
+                .iter()
+                .filter_map(|role| self.roles.get(role.as_bytes()));
             Grants::of(roles.flat_map(|role| &role.key_permission))
         };
         let users = self.users.iter();
-        self.grants = users.map(|(name, user)| (name.clone(), of(user))).collect();
+        self.grants = users
+            .map(|(name, user)| (name.clone(), grants_of(user)))
+            .collect();
     }
 }
 

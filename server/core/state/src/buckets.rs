@@ -173,12 +173,13 @@ pub fn hash<S: Read>(snapshot: &S) -> Result<u32, mvcc::Error> {
         crc: 0,
         in_meta: false,
     };
-    let copied = export(snapshot, &mut sink);
-    copied.map(|()| sink.crc).map_err(|error| match error {
-        CopyError::Store(error) => error,
-        // Unreachable: an export has no other errors, and this sink never fails.
-        error => mvcc::Error::Damaged(error.to_string()),
-    })
+    export(snapshot, &mut sink)
+        .map(|()| sink.crc)
+        .map_err(|error| match error {
+            CopyError::Store(error) => error,
+            // Unreachable: an export has no other errors, and this sink never fails.
+            error => mvcc::Error::Damaged(error.to_string()),
+        })
 }
 
 /// Rows of `meta` that are no part of the hash.
@@ -215,16 +216,18 @@ fn export_chunk<S: Read, K: BucketSink>(
     from: &[u8],
     limit: usize,
 ) -> Result<Option<Vec<u8>>, CopyError<K::Error>> {
-    let scan = snapshot.scan(family, from, None, Direction::Ascending);
-    let mut cursor = scan.map_err(mvcc::Error::from)?;
+    let mut cursor = snapshot
+        .scan(family, from, None, Direction::Ascending)
+        .map_err(mvcc::Error::from)?;
     let mut bytes = 0;
     while cursor.is_valid() {
-        let (key, value) = (cursor.key(), cursor.value());
+        let key = cursor.key();
+        let value = cursor.value();
         if bytes >= limit {
             return Ok(Some(key.to_vec()));
         }
         bytes += key.len() + value.len();
-        if !mvcc::is_own(family, key) {
+        if !mvcc::is_internal_row(family, key) {
             sink.row(key, value).map_err(CopyError::Outside)?;
         }
         cursor.next().map_err(mvcc::Error::from)?;
@@ -245,14 +248,14 @@ pub fn import<E: Engine, B: BucketSource>(
     source: &B,
 ) -> Result<(), CopyError<B::Error>> {
     check_names(source)?;
-    let meta = meta_of(source)?;
+    let meta = read_meta(source)?;
     let mut import = Import::begin(engine, meta)?;
     let small = BUCKETS.into_iter();
     for family in small.filter(|family| !matches!(family, Family::Meta | Family::Key)) {
         let rows = source.rows(family.name().as_bytes());
         for row in rows.map_err(CopyError::Outside)? {
             let (key, value) = row.map_err(CopyError::Outside)?;
-            check(family, &key, &value)?;
+            check_small_row(family, &key, &value)?;
             import.row(family, key, value)?;
         }
     }
@@ -269,21 +272,21 @@ pub fn import<E: Engine, B: BucketSource>(
 /// An error of the source, or a row that etcd does not write, with what to do.
 pub fn check_rows<B: BucketSource>(source: &B) -> Result<u64, CopyError<B::Error>> {
     check_names(source)?;
-    let mut count = meta_of(source)?.len() as u64;
+    let mut count = read_meta(source)?.len() as u64;
     let small = BUCKETS.into_iter();
     for family in small.filter(|family| !matches!(family, Family::Meta | Family::Key)) {
         let rows = source.rows(family.name().as_bytes());
         for row in rows.map_err(CopyError::Outside)? {
             let (key, value) = row.map_err(CopyError::Outside)?;
-            check(family, &key, &value)?;
+            check_small_row(family, &key, &value)?;
             count += 1;
         }
     }
     let mut last = None;
     for row in source.rows(b"key").map_err(CopyError::Outside)? {
         let (key, value) = row.map_err(CopyError::Outside)?;
-        let (at, _) = mvcc::read_version(&key, &value, last)?;
-        last = Some(at.revision);
+        let (row_key, _) = mvcc::read_version(&key, &value, last)?;
+        last = Some(row_key.revision);
         count += 1;
     }
     Ok(count)
@@ -308,11 +311,11 @@ fn check_names<B: BucketSource>(source: &B) -> Result<(), CopyError<B::Error>> {
 }
 
 /// All rows of the bucket `meta`.
-fn meta_of<B: BucketSource>(source: &B) -> Result<Vec<(Bytes, Bytes)>, CopyError<B::Error>> {
+fn read_meta<B: BucketSource>(source: &B) -> Result<Vec<(Bytes, Bytes)>, CopyError<B::Error>> {
     let mut meta = Vec::new();
     for row in source.rows(b"meta").map_err(CopyError::Outside)? {
         let (key, value) = row.map_err(CopyError::Outside)?;
-        check(Family::Meta, &key, &value)?;
+        check_small_row(Family::Meta, &key, &value)?;
         meta.push((key, value));
         if meta.len() > MAX_META_ROWS {
             let (key, _) = meta.swap_remove(0);
@@ -327,18 +330,18 @@ fn meta_of<B: BucketSource>(source: &B) -> Result<Vec<(Bytes, Bytes)>, CopyError
 }
 
 /// Checks that the server could read a row of a small bucket at startup.
-fn check<E>(family: Family, key: &Bytes, value: &Bytes) -> Result<(), CopyError<E>> {
-    let wrong = |reason: &str| Err(foreign_row_error(family, key, reason));
+fn check_small_row<E>(family: Family, key: &Bytes, value: &Bytes) -> Result<(), CopyError<E>> {
+    let refuse = |reason: &str| Err(foreign_row_error(family, key, reason));
     match family {
         Family::Meta if [CONSISTENT_INDEX, TERM].contains(&&key[..]) => match value.len() {
             8 => Ok(()),
-            _ => wrong("its value is no number of 8 bytes"),
+            _ => refuse("its value is no number of 8 bytes"),
         },
         Family::Meta if key == CONF_STATE => {
             if is_json(value) {
                 Ok(())
             } else {
-                wrong("its value is no JSON")
+                refuse("its value is no JSON")
             }
         }
         Family::Meta if key == STORAGE_VERSION => check_version(
@@ -353,28 +356,27 @@ fn check<E>(family: Family, key: &Bytes, value: &Bytes) -> Result<(), CopyError<
         }
         Family::Cluster if key == DOWNGRADE => match serde_json::from_slice::<Downgrade>(value) {
             Ok(_) => Ok(()),
-            Err(error) => wrong(&error.to_string()),
+            Err(error) => refuse(&error.to_string()),
         },
         Family::Lease => match leasepb::Lease::decode(value.clone()) {
             Ok(lease) if lease.id.to_be_bytes()[..] == key[..] => Ok(()),
-            Ok(_) => wrong("its value is of another lease"),
-            Err(error) => wrong(&error.to_string()),
+            Ok(_) => refuse("its value is of another lease"),
+            Err(error) => refuse(&error.to_string()),
         },
         Family::Alarm => match AlarmMember::decode(key.clone()) {
             Ok(_) => Ok(()),
-            Err(error) => wrong(&error.to_string()),
+            Err(error) => refuse(&error.to_string()),
         },
         Family::Members => match serde_json::from_slice::<Member>(value) {
             Ok(member) if member_key(member.id) == key => Ok(()),
-            Ok(_) => wrong("its value is of another member"),
-            Err(error) => wrong(&error.to_string()),
+            Ok(_) => refuse("its value is of another member"),
+            Err(error) => refuse(&error.to_string()),
         },
-        Family::MembersRemoved => {
-            let removed = Members::load([].into_iter(), [key.clone()].into_iter());
-            removed.map(|_| ()).or_else(|reason| wrong(&reason))
-        }
+        Family::MembersRemoved => Members::load([].into_iter(), [key.clone()].into_iter())
+            .map(|_| ())
+            .or_else(|reason| refuse(&reason)),
         Family::Auth | Family::AuthUsers | Family::AuthRoles => {
-            auth::check_row(family, key, value).or_else(|reason| wrong(&reason))
+            auth::check_row(family, key, value).or_else(|reason| refuse(&reason))
         }
         _ => Ok(()),
     }

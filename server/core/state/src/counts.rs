@@ -32,7 +32,7 @@ pub struct Applied {
     /// etcd's name for the operation.
     pub op: &'static str,
     /// Whether they succeeded. As in etcd, the error `Compacted` counts as success.
-    pub well: bool,
+    pub succeeded: bool,
     /// How many.
     pub count: u64,
 }
@@ -88,11 +88,15 @@ pub fn request_type(r: &InternalRaftRequest) -> &'static str {
 
 impl Counts {
     /// A request that was applied.
-    pub(crate) fn count_request(&mut self, op: &'static str, well: bool) {
-        let mut known = self.requests.iter_mut();
-        match known.find(|known| (known.op, known.well) == (op, well)) {
-            Some(known) => known.count += 1,
-            None => self.requests.push(Applied { op, well, count: 1 }),
+    pub(crate) fn count_request(&mut self, op: &'static str, succeeded: bool) {
+        let mut counted = self.requests.iter_mut();
+        match counted.find(|counted| (counted.op, counted.succeeded) == (op, succeeded)) {
+            Some(counted) => counted.count += 1,
+            None => self.requests.push(Applied {
+                op,
+                succeeded,
+                count: 1,
+            }),
         }
     }
 
@@ -120,13 +124,13 @@ impl Counts {
         } else {
             &r.failure
         };
-        for (asked, answered) in branch.iter().zip(&response.responses) {
-            self.count_operation(asked, answered);
+        for (request, response) in branch.iter().zip(&response.responses) {
+            self.count_operation(request, response);
         }
     }
 
-    fn count_operation(&mut self, asked: &RequestOp, answered: &ResponseOp) {
-        match (&asked.request, &answered.response) {
+    fn count_operation(&mut self, request: &RequestOp, response: &ResponseOp) {
+        match (&request.request, &response.response) {
             (Some(Request::RequestPut(r)), _) => self.put(r),
             (Some(Request::RequestDeleteRange(_)), _) => self.deletes += 1,
             (Some(Request::RequestRange(_)), _) => self.ranges += 1,
@@ -150,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_branch_that_was_taken_counts() {
+    fn only_the_taken_branch_is_counted() {
         let put = |key: &'static str| RequestOp {
             request: Some(Request::RequestPut(PutRequest {
                 key: key.into(),
@@ -172,6 +176,7 @@ mod tests {
             failure: vec![put("never")],
             ..TxnRequest::default()
         };
+
         let nothing = ResponseOp::default();
         let nested = ResponseOp {
             response: Some(Response::ResponseTxn(TxnResponse {
@@ -184,6 +189,8 @@ mod tests {
             responses: vec![nothing, nested],
             ..TxnResponse::default()
         };
+
+        // Three puts of six bytes each.
         let mut counts = Counts::default();
         counts.txn(&r, &response);
         assert_eq!((counts.puts, counts.txns, counts.put_bytes), (3, 1, 18));

@@ -171,24 +171,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_is_whole_and_every_text_names_one_error() {
+    fn table_is_complete_and_texts_are_unique() {
         let texts: HashSet<&str> = Error::ALL.iter().map(|error| error.text()).collect();
         assert_eq!(texts.len(), Error::ALL.len());
         let public = texts.iter().filter(|text| text.starts_with("etcdserver: "));
         assert_eq!(public.count(), 63);
         for error in Error::ALL {
             let public = error.text().starts_with("etcdserver: ");
-            let is_own = error.text().starts_with("cairn: ");
+            let is_cairns = error.text().starts_with("cairn: ");
             let others = [Code::Unknown, Code::DeadlineExceeded];
             assert!(
-                public || is_own || others.contains(&error.code()),
+                public || is_cairns || others.contains(&error.code()),
                 "{error:?}"
             );
         }
     }
 
     #[test]
-    fn clients_find_the_texts_they_look_for() {
+    fn codes_and_texts_match_etcd() {
+        // The numbers are gRPC's status codes.
         let check = |error: Error, code: u8, text: &str| {
             assert_eq!(error.to_string(), text);
             assert_eq!(error.code() as u8, code, "{error:?}");

@@ -26,10 +26,10 @@ pub fn member_id<S: AsRef<str>>(
     first_eight_bytes(hash)
 }
 
-/// The ID of a cluster: the first eight bytes, big-endian, of the SHA-1 of its founding members'
+/// The ID of a cluster: the first eight bytes, big-endian, of the SHA-1 of its initial members'
 /// IDs as big-endian words in ascending order.
-pub fn cluster_id(founding_members: &[u64]) -> u64 {
-    let mut members = founding_members.to_vec();
+pub fn cluster_id(initial_members: &[u64]) -> u64 {
+    let mut members = initial_members.to_vec();
     members.sort_unstable();
     let mut hash = Sha1::new();
     for member in members {
@@ -92,14 +92,14 @@ mod tests {
 
     // The IDs that every default single-member etcd prints at its first start.
     #[test]
-    fn the_default_single_member_has_the_ids_every_etcd_user_knows() {
+    fn default_member_has_etcds_ids() {
         let member = member_id(&["http://localhost:2380"], "etcd-cluster", None);
         assert_eq!(to_text(member), "8e9e05c52164694d");
         assert_eq!(to_text(cluster_id(&[member])), "cdf818194e3a8c32");
     }
 
     #[test]
-    fn the_order_of_urls_and_members_does_not_matter() {
+    fn ids_ignore_order_of_urls_and_members() {
         let a = "http://10.0.0.1:2380";
         let b = "http://10.0.0.2:2380";
         assert_eq!(member_id(&[a, b], "t", None), member_id(&[b, a], "t", None));
@@ -107,11 +107,11 @@ mod tests {
     }
 
     #[test]
-    fn token_and_time_of_adding_change_the_id() {
+    fn token_and_join_time_change_member_id() {
         let url = ["http://10.0.0.1:2380"];
-        let founding = member_id(&url, "t", None);
-        assert_ne!(founding, member_id(&url, "u", None));
-        assert_ne!(founding, member_id(&url, "t", Some(1)));
+        let initial = member_id(&url, "t", None);
+        assert_ne!(initial, member_id(&url, "u", None));
+        assert_ne!(initial, member_id(&url, "t", Some(1)));
         assert_ne!(member_id(&url, "t", Some(1)), member_id(&url, "t", Some(2)));
     }
 
@@ -122,7 +122,7 @@ mod tests {
 
     // The vector of the request ID's documented layout: member 0x1234, time 0x456789 ms.
     #[test]
-    fn a_request_id_is_member_time_count() {
+    fn request_id_has_etcds_layout() {
         let mut ids = RequestIds::new(0x1234, 0x45_6789);
         assert_eq!(ids.next_id(), 0x1234_0000_4567_8901);
         assert_eq!(ids.next_id(), 0x1234_0000_4567_8902);

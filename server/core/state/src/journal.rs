@@ -60,15 +60,16 @@ pub fn position(entry: &Entry) -> Position {
 
 /// The entry as a cluster with other members applies it: anything about members is left out, and its index is kept.
 pub fn without_members(entry: Entry) -> Entry {
-    let is_of_members = if is_normal(&entry) {
+    let concerns_members = if is_normal(&entry) {
         let data = entry.data.clone().unwrap_or_default();
-        let request = request::decode(data.clone()).ok();
-        let request = request.or_else(|| v2request::translate(data));
+        let request = request::decode(data.clone())
+            .ok()
+            .or_else(|| v2request::translate(data));
         request.is_some_and(|request| request.cluster_member_attr_set.is_some())
     } else {
         true
     };
-    if is_of_members {
+    if concerns_members {
         Entry {
             r#type: Some(EntryType::EntryNormal as i32),
             data: Some(Bytes::new()),
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_and_passwords_do_not_leave() {
+    fn redacted_login_has_no_secrets() {
         let login = entry(&InternalRaftRequest {
             header: header(),
             authenticate: Some(InternalAuthenticateRequest {
@@ -119,20 +120,20 @@ mod tests {
             }),
             ..InternalRaftRequest::default()
         });
-        let shown = redact_login(login.clone());
-        let data = shown.data.clone().unwrap();
+        let redacted = redact_login(login.clone());
+        let data = redacted.data.clone().unwrap();
         let found = InternalRaftRequest::decode(data.clone()).unwrap();
         assert_eq!(found.header, header());
         assert_eq!(found.authenticate.unwrap().name, "ann");
         for secret in [&b"secret"[..], b"letters"] {
             assert!(!data.windows(secret.len()).any(|part| part == secret));
         }
-        assert_eq!((shown.index, shown.term), (login.index, login.term));
-        assert_ne!(position(&shown), position(&login));
+        assert_eq!((redacted.index, redacted.term), (login.index, login.term));
+        assert_ne!(position(&redacted), position(&login));
     }
 
     #[test]
-    fn other_entries_stay_as_they_are() {
+    fn other_entries_are_unchanged() {
         let put = entry(&InternalRaftRequest {
             header: header(),
             put: Some(PutRequest::default()),
@@ -149,21 +150,21 @@ mod tests {
     }
 
     #[test]
-    fn another_cluster_keeps_its_members() {
-        let named = entry(&InternalRaftRequest {
+    fn membership_entries_are_emptied() {
+        let attributes = entry(&InternalRaftRequest {
             header: header(),
             cluster_member_attr_set: Some(ClusterMemberAttrSetRequest::default()),
             ..InternalRaftRequest::default()
         });
         let change = Entry {
             r#type: Some(EntryType::EntryConfChange as i32),
-            ..named.clone()
+            ..attributes.clone()
         };
-        for of_members in [named, change] {
-            let left = without_members(of_members);
-            assert_eq!(left.data, Some(Bytes::new()));
-            assert_eq!((left.index, left.term), (Some(7), Some(2)));
-            assert_eq!(left.r#type, Some(0));
+        for membership_entry in [attributes, change] {
+            let stripped = without_members(membership_entry);
+            assert_eq!(stripped.data, Some(Bytes::new()));
+            assert_eq!((stripped.index, stripped.term), (Some(7), Some(2)));
+            assert_eq!(stripped.r#type, Some(0));
         }
     }
 }

@@ -19,7 +19,7 @@ pub const REVOKES_PER_SCAN: usize = 500;
 /// Maximum number of leases that expire within one second after a leader change.
 const EXPIRIES_PER_SECOND: u32 = 750;
 /// With up to this many leases, expiries are not spread after a leader change.
-const SPREAD_FROM: usize = 1000;
+const MIN_LEASES_TO_SPREAD: usize = 1000;
 /// How often the remaining TTL of a lease is replicated, if checkpoints are enabled.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 /// Maximum number of leases in one checkpoint entry.
@@ -37,9 +37,9 @@ struct Lease {
     /// When it expires, on the leader.
     expiry: Option<Duration>,
     /// Whether this leader has reported it as expired. Its revocation may already be in the log.
-    ended: bool,
+    is_expired: bool,
     /// Its place in the queue of expiries.
-    queued: Option<Duration>,
+    queued_at: Option<Duration>,
     /// Its place in the queue of checkpoints.
     checkpoint: Option<Duration>,
 }
@@ -50,8 +50,8 @@ impl Lease {
             ttl,
             remaining_ttl,
             expiry: None,
-            ended: false,
-            queued: None,
+            is_expired: false,
+            queued_at: None,
             checkpoint: None,
         }
     }
@@ -147,7 +147,7 @@ impl Lessor {
         self.leases.insert(id, Lease::new(ttl, 0));
         if self.primary {
             self.refresh(id, now);
-            self.plan_checkpoint(id, now);
+            self.schedule_checkpoint(id, now);
         }
         Ok(ttl)
     }
@@ -158,11 +158,11 @@ impl Lessor {
     /// When there is none.
     pub(crate) fn revoke(&mut self, id: i64) -> Result<(), Error> {
         let lease = self.leases.remove(&id).ok_or(Error::LeaseNotFound)?;
-        if let Some(at) = lease.queued {
-            self.queue.remove(&(at, id));
+        if let Some(due) = lease.queued_at {
+            self.queue.remove(&(due, id));
         }
-        if let Some(at) = lease.checkpoint {
-            self.checkpoints.remove(&(at, id));
+        if let Some(due) = lease.checkpoint {
+            self.checkpoints.remove(&(due, id));
         }
         Ok(())
     }
@@ -174,7 +174,7 @@ impl Lessor {
         };
         lease.remaining_ttl = remaining_ttl;
         if self.primary {
-            self.plan_checkpoint(id, now);
+            self.schedule_checkpoint(id, now);
         }
         true
     }
@@ -187,30 +187,30 @@ impl Lessor {
 
     /// The leases that are due for a checkpoint, with their remaining TTL in seconds; at most `limit`.
     pub fn due_checkpoints(&mut self, now: Duration, limit: usize) -> Vec<(i64, i64)> {
-        let mut due = Vec::new();
-        while due.len() < limit {
+        let mut checkpoints = Vec::new();
+        while checkpoints.len() < limit {
             match self.checkpoints.first() {
-                Some(&(at, id)) if at <= now => {
+                Some(&(due, id)) if due <= now => {
                     self.checkpoints.pop_first();
-                    due.extend(self.left_at_checkpoint(id, now).map(|left| (id, left)));
+                    checkpoints.extend(self.take_checkpoint_ttl(id, now).map(|ttl| (id, ttl)));
                 }
                 _ => break,
             }
         }
-        due
+        checkpoints
     }
 
     /// The remaining TTL of a lease in seconds, rounded up. `None` if it needs no checkpoint, because it has its full
     /// TTL or has expired.
-    fn left_at_checkpoint(&mut self, id: i64, now: Duration) -> Option<i64> {
+    fn take_checkpoint_ttl(&mut self, id: i64, now: Duration) -> Option<i64> {
         let lease = self.leases.get_mut(&id)?;
         lease.checkpoint = None;
-        let left = lease.expiry?.checked_sub(now)?;
-        let left = (left.as_secs() + u64::from(left.subsec_nanos() > 0)) as i64;
-        let is_due = (1..lease.ttl).contains(&left);
+        let remaining = lease.expiry?.checked_sub(now)?;
+        let remaining = (remaining.as_secs() + u64::from(remaining.subsec_nanos() > 0)) as i64;
+        let is_due = (1..lease.ttl).contains(&remaining);
         // Also schedules the next checkpoint in case this one is not committed.
-        self.plan_checkpoint(id, now);
-        is_due.then_some(left)
+        self.schedule_checkpoint(id, now);
+        is_due.then_some(remaining)
     }
 
     /// Whether the lease has a checkpoint that must be cleared on all members before it is renewed.
@@ -220,18 +220,18 @@ impl Lessor {
     }
 
     /// Schedules the next checkpoint, unless the lease would expire before it.
-    fn plan_checkpoint(&mut self, id: i64, now: Duration) {
+    fn schedule_checkpoint(&mut self, id: i64, now: Duration) {
         let Some(lease) = self.leases.get_mut(&id).filter(|_| self.checkpointing) else {
             return;
         };
-        let at = now + CHECKPOINT_INTERVAL;
-        let long = lease.initial_ttl() > CHECKPOINT_INTERVAL;
-        let before = std::mem::replace(&mut lease.checkpoint, long.then_some(at));
+        let due = now + CHECKPOINT_INTERVAL;
+        let outlives_interval = lease.initial_ttl() > CHECKPOINT_INTERVAL;
+        let before = std::mem::replace(&mut lease.checkpoint, outlives_interval.then_some(due));
         if let Some(before) = before {
             self.checkpoints.remove(&(before, id));
         }
-        if long {
-            self.checkpoints.insert((at, id));
+        if outlives_interval {
+            self.checkpoints.insert((due, id));
         }
     }
 
@@ -273,7 +273,7 @@ impl Lessor {
     /// When the lease does not exist.
     pub fn renew(&mut self, id: i64, now: Duration) -> Result<Option<i64>, Error> {
         let lease = self.leases.get_mut(&id).ok_or(Error::LeaseNotFound)?;
-        if lease.ended || lease.expiry.is_some_and(|expiry| expiry <= now) {
+        if lease.is_expired || lease.expiry.is_some_and(|expiry| expiry <= now) {
             return Ok(None);
         }
         lease.remaining_ttl = 0;
@@ -299,9 +299,10 @@ impl Lessor {
 
     /// The expiry and the ID of each lease, in any order. A caller that holds a lock sorts them afterwards.
     pub fn expiries(&self) -> Vec<(Duration, i64)> {
-        let leases = self.leases.iter();
-        let leases = leases.map(|(id, lease)| (lease.expiry.unwrap_or(Duration::MAX), *id));
-        leases.collect()
+        self.leases
+            .iter()
+            .map(|(id, lease)| (lease.expiry.unwrap_or(Duration::MAX), *id))
+            .collect()
     }
 
     /// The IDs of all leases, earliest expiry first.
@@ -314,26 +315,26 @@ impl Lessor {
 
     /// Expired leases, at most `limit`. Each is returned again if it has not been revoked after a while.
     pub fn take_expired(&mut self, now: Duration, limit: usize) -> Vec<i64> {
-        let mut ended = Vec::new();
-        while ended.len() < limit {
+        let mut expired = Vec::new();
+        while expired.len() < limit {
             match self.queue.first() {
-                Some(&(at, id)) if at <= now => {
+                Some(&(due, id)) if due <= now => {
                     self.enqueue(id, now + REVOKE_RETRY);
                     if let Some(lease) = self.leases.get_mut(&id) {
-                        lease.ended = true;
+                        lease.is_expired = true;
                     }
-                    ended.push(id);
+                    expired.push(id);
                 }
                 _ => break,
             }
         }
-        ended
+        expired
     }
 
     /// Whether this leader has reported a lease as expired, and it is not yet revoked. False for a new lease with the
     /// same ID.
     pub fn has_ended(&self, id: i64) -> bool {
-        self.leases.get(&id).is_some_and(|lease| lease.ended)
+        self.leases.get(&id).is_some_and(|lease| lease.is_expired)
     }
 
     /// This member has become the leader: every lease restarts with its TTL plus `extend`. If many would expire
@@ -341,23 +342,25 @@ impl Lessor {
     pub fn promote(&mut self, now: Duration, extend: Duration) {
         self.primary = true;
         // All at once, because requests wait meanwhile: a million single insertions take seconds.
-        let leases = self.leases.iter_mut();
-        let leases = leases.map(|(id, lease)| (extend + lease.initial_ttl(), *id, lease));
-        let mut leases: Vec<_> = leases.collect();
-        leases.sort_unstable_by_key(|(left, id, _)| (*left, *id));
-        if leases.len() >= SPREAD_FROM {
-            spread_expiries(leases.iter_mut().map(|(left, ..)| left));
+        let mut leases: Vec<_> = self
+            .leases
+            .iter_mut()
+            .map(|(id, lease)| (extend + lease.initial_ttl(), *id, lease))
+            .collect();
+        leases.sort_unstable_by_key(|(remaining, id, _)| (*remaining, *id));
+        if leases.len() >= MIN_LEASES_TO_SPREAD {
+            spread_expiries(leases.iter_mut().map(|(remaining, ..)| remaining));
         }
-        let expiries = leases.into_iter().map(|(left, id, lease)| {
-            lease.expiry = Some(now + left);
-            lease.queued = lease.expiry;
-            (now + left, id)
+        let expiries = leases.into_iter().map(|(remaining, id, lease)| {
+            lease.expiry = Some(now + remaining);
+            lease.queued_at = lease.expiry;
+            (now + remaining, id)
         });
         self.queue = expiries.collect();
         if self.checkpointing {
             let ids: Vec<i64> = self.leases.keys().copied().collect();
             for id in ids {
-                self.plan_checkpoint(id, now);
+                self.schedule_checkpoint(id, now);
             }
         }
     }
@@ -369,8 +372,8 @@ impl Lessor {
         self.checkpoints.clear();
         for lease in self.leases.values_mut() {
             lease.expiry = None;
-            lease.ended = false;
-            lease.queued = None;
+            lease.is_expired = false;
+            lease.queued_at = None;
             lease.checkpoint = None;
         }
     }
@@ -379,11 +382,11 @@ impl Lessor {
     /// already reported as expired stay expired.
     pub fn extend_by_pause(&mut self, pause: Duration) {
         let queue = std::mem::take(&mut self.queue);
-        for (at, id) in queue {
+        for (due, id) in queue {
             if let Some(lease) = self.leases.get_mut(&id) {
                 lease.expiry = lease.expiry.map(|expiry| expiry + pause);
-                lease.queued = Some(at + pause);
-                self.queue.insert((at + pause, id));
+                lease.queued_at = Some(due + pause);
+                self.queue.insert((due + pause, id));
             }
         }
     }
@@ -396,12 +399,12 @@ impl Lessor {
         }
     }
 
-    fn enqueue(&mut self, id: i64, at: Duration) {
+    fn enqueue(&mut self, id: i64, due: Duration) {
         if let Some(lease) = self.leases.get_mut(&id) {
-            if let Some(old) = lease.queued.replace(at) {
+            if let Some(old) = lease.queued_at.replace(due) {
                 self.queue.remove(&(old, id));
             }
-            self.queue.insert((at, id));
+            self.queue.insert((due, id));
         }
     }
 }
@@ -409,26 +412,26 @@ impl Lessor {
 /// Lengthens ascending times until expiry, so that at most [`EXPIRIES_PER_SECOND`] leases expire within a second.
 fn spread_expiries<'a>(remaining: impl Iterator<Item = &'a mut Duration>) {
     let mut remaining = remaining.peekable();
-    let Some(mut base) = remaining.peek().map(|first| **first) else {
+    let Some(mut window_start) = remaining.peek().map(|first| **first) else {
         return;
     };
-    let mut next = base + Duration::from_secs(1);
-    let mut expires = 0;
-    for left in remaining {
-        if *left > next {
-            base = *left;
-            next = base + Duration::from_secs(1);
-            expires = 1;
+    let mut window_end = window_start + Duration::from_secs(1);
+    let mut count = 0;
+    for ttl in remaining {
+        if *ttl > window_end {
+            window_start = *ttl;
+            window_end = window_start + Duration::from_secs(1);
+            count = 1;
             continue;
         }
-        expires += 1;
-        if expires <= EXPIRIES_PER_SECOND {
+        count += 1;
+        if count <= EXPIRIES_PER_SECOND {
             continue;
         }
-        let rate = Duration::from_secs(1) * expires / EXPIRIES_PER_SECOND;
-        let delay = rate.saturating_sub(*left - base);
-        next = base + delay;
-        *left += delay;
+        let rate = Duration::from_secs(1) * count / EXPIRIES_PER_SECOND;
+        let delay = rate.saturating_sub(*ttl - window_start);
+        window_end = window_start + delay;
+        *ttl += delay;
     }
 }
 
@@ -436,118 +439,118 @@ fn spread_expiries<'a>(remaining: impl Iterator<Item = &'a mut Duration>) {
 mod tests {
     use super::*;
 
-    fn at(seconds: u64) -> Duration {
+    fn secs(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
     }
 
     fn leader() -> Lessor {
         let mut lessor = Lessor::new(2);
-        lessor.promote(at(0), at(1));
+        lessor.promote(secs(0), secs(1));
         lessor
     }
 
     #[test]
     fn grants_follow_etcds_rules() {
         let mut lessor = leader();
-        assert_eq!(lessor.grant(0, 5, at(0)), Err(Error::LeaseNotFound));
+        assert_eq!(lessor.grant(0, 5, secs(0)), Err(Error::LeaseNotFound));
         assert_eq!(
-            lessor.grant(1, MAX_TTL + 1, at(0)),
+            lessor.grant(1, MAX_TTL + 1, secs(0)),
             Err(Error::LeaseTtlTooLarge)
         );
-        assert_eq!(lessor.grant(1, 0, at(0)), Ok(2));
-        assert_eq!(lessor.grant(1, 5, at(0)), Err(Error::LeaseExist));
-        assert_eq!(lessor.grant(2, MAX_TTL, at(0)), Ok(MAX_TTL));
+        assert_eq!(lessor.grant(1, 0, secs(0)), Ok(2));
+        assert_eq!(lessor.grant(1, 5, secs(0)), Err(Error::LeaseExist));
+        assert_eq!(lessor.grant(2, MAX_TTL, secs(0)), Ok(MAX_TTL));
         assert_eq!(lessor.revoke(3), Err(Error::LeaseNotFound));
         assert_eq!(lessor.revoke(1), Ok(()));
         assert_eq!(lessor.ids(), [2]);
     }
 
     #[test]
-    fn a_lease_ends_in_time_and_is_named_again_until_it_is_revoked() {
+    fn expired_lease_is_reported_until_revoked() {
         let mut lessor = leader();
-        lessor.grant(1, 5, at(0)).unwrap();
-        lessor.grant(2, 10, at(0)).unwrap();
-        assert!(lessor.take_expired(at(4), 9).is_empty());
-        assert_eq!(lessor.renew(2, at(4)), Ok(Some(10)));
+        lessor.grant(1, 5, secs(0)).unwrap();
+        lessor.grant(2, 10, secs(0)).unwrap();
+        assert!(lessor.take_expired(secs(4), 9).is_empty());
+        assert_eq!(lessor.renew(2, secs(4)), Ok(Some(10)));
         assert!(!lessor.has_ended(1));
-        assert_eq!(lessor.take_expired(at(5), 9), [1]);
+        assert_eq!(lessor.take_expired(secs(5), 9), [1]);
         assert!(lessor.has_ended(1) && !lessor.has_ended(2));
-        assert_eq!(lessor.renew(1, at(5)), Ok(None));
-        assert!(lessor.take_expired(at(6), 9).is_empty());
-        assert_eq!(lessor.take_expired(at(8), 9), [1]);
+        assert_eq!(lessor.renew(1, secs(5)), Ok(None));
+        assert!(lessor.take_expired(secs(6), 9).is_empty());
+        assert_eq!(lessor.take_expired(secs(8), 9), [1]);
         lessor.revoke(1).unwrap();
-        assert_eq!(lessor.renew(1, at(8)), Err(Error::LeaseNotFound));
-        lessor.grant(1, 50, at(8)).unwrap();
+        assert_eq!(lessor.renew(1, secs(8)), Err(Error::LeaseNotFound));
+        lessor.grant(1, 50, secs(8)).unwrap();
         assert!(!lessor.has_ended(1));
-        assert!(lessor.take_expired(at(13), 9).is_empty());
-        assert_eq!(lessor.take_expired(at(14), 9), [2]);
+        assert!(lessor.take_expired(secs(13), 9).is_empty());
+        assert_eq!(lessor.take_expired(secs(14), 9), [2]);
     }
 
     #[test]
-    fn a_new_leader_gives_every_lease_its_whole_time() {
+    fn new_leader_restarts_every_ttl() {
         let mut lessor = leader();
-        lessor.grant(1, 5, at(0)).unwrap();
+        lessor.grant(1, 5, secs(0)).unwrap();
         lessor.demote();
-        assert!(lessor.take_expired(at(100), 9).is_empty());
-        assert_eq!(lessor.time_to_live(1, at(100)).unwrap().remaining, 5);
-        lessor.promote(at(100), at(1));
-        assert_eq!(lessor.time_to_live(1, at(100)).unwrap().remaining, 6);
-        assert!(lessor.checkpoint(1, 3, at(100)));
-        lessor.promote(at(100), at(1));
-        assert!(lessor.take_expired(at(103), 9).is_empty());
-        assert_eq!(lessor.take_expired(at(104), 9), [1]);
-        assert_eq!(lessor.time_to_live(2, at(0)), None);
+        assert!(lessor.take_expired(secs(100), 9).is_empty());
+        assert_eq!(lessor.time_to_live(1, secs(100)).unwrap().remaining, 5);
+        lessor.promote(secs(100), secs(1));
+        assert_eq!(lessor.time_to_live(1, secs(100)).unwrap().remaining, 6);
+        assert!(lessor.checkpoint(1, 3, secs(100)));
+        lessor.promote(secs(100), secs(1));
+        assert!(lessor.take_expired(secs(103), 9).is_empty());
+        assert_eq!(lessor.take_expired(secs(104), 9), [1]);
+        assert_eq!(lessor.time_to_live(2, secs(0)), None);
     }
 
     #[test]
-    fn a_pause_extends_the_leases() {
+    fn pause_extends_leases() {
         let mut lessor = leader();
-        lessor.grant(1, 5, at(0)).unwrap();
-        lessor.extend_by_pause(at(60));
-        assert!(lessor.take_expired(at(64), 9).is_empty());
-        assert_eq!(lessor.renew(1, at(64)), Ok(Some(5)));
+        lessor.grant(1, 5, secs(0)).unwrap();
+        lessor.extend_by_pause(secs(60));
+        assert!(lessor.take_expired(secs(64), 9).is_empty());
+        assert_eq!(lessor.renew(1, secs(64)), Ok(Some(5)));
         // Its revocation may be committed already.
-        assert_eq!(lessor.take_expired(at(69), 9), [1]);
-        lessor.extend_by_pause(at(60));
-        assert_eq!(lessor.renew(1, at(70)), Ok(None));
+        assert_eq!(lessor.take_expired(secs(69), 9), [1]);
+        lessor.extend_by_pause(secs(60));
+        assert_eq!(lessor.renew(1, secs(70)), Ok(None));
     }
 
     #[test]
-    fn many_leases_end_spread_after_a_change_of_leader() {
+    fn expiries_spread_after_leader_change() {
         let mut lessor = Lessor::new(2);
         for id in 1..=5000 {
-            lessor.grant(id, 10, at(0)).unwrap();
+            lessor.grant(id, 10, secs(0)).unwrap();
         }
-        lessor.promote(at(0), at(0));
-        let soon = lessor.take_expired(at(11), usize::MAX).len();
+        lessor.promote(secs(0), secs(0));
+        let soon = lessor.take_expired(secs(11), usize::MAX).len();
         assert!(soon < 2500, "{soon}");
-        assert_eq!(lessor.take_expired(at(60), usize::MAX).len(), 5000);
+        assert_eq!(lessor.take_expired(secs(60), usize::MAX).len(), 5000);
     }
 
     #[test]
     fn replaced_leases_restart_only_on_the_leader() {
         let mut other = leader();
-        other.grant(2, 10, at(0)).unwrap();
-        other.grant(3, 20, at(0)).unwrap();
-        other.checkpoint(3, 7, at(0));
+        other.grant(2, 10, secs(0)).unwrap();
+        other.grant(3, 20, secs(0)).unwrap();
+        other.checkpoint(3, 7, secs(0));
         let rows = [2, 3].map(|id| other.row(id).unwrap());
         let mut lessor = leader();
-        lessor.grant(1, 5, at(0)).unwrap();
+        lessor.grant(1, 5, secs(0)).unwrap();
         assert!(
             lessor
-                .replace(&[Bytes::from_static(b"\xff")], at(9))
+                .replace(&[Bytes::from_static(b"\xff")], secs(9))
                 .is_err()
         );
         assert!(lessor.contains(1));
-        lessor.replace(&rows, at(100)).unwrap();
+        lessor.replace(&rows, secs(100)).unwrap();
         assert_eq!(lessor.ids(), [3, 2]);
-        assert!(lessor.take_expired(at(106), 9).is_empty());
-        assert_eq!(lessor.take_expired(at(107), 9), [3]);
+        assert!(lessor.take_expired(secs(106), 9).is_empty());
+        assert_eq!(lessor.take_expired(secs(107), 9), [3]);
         let mut follower = Lessor::new(2);
-        follower.grant(1, 5, at(0)).unwrap();
-        follower.replace(&rows, at(100)).unwrap();
+        follower.grant(1, 5, secs(0)).unwrap();
+        follower.replace(&rows, secs(100)).unwrap();
         assert!(!follower.contains(1) && !follower.is_primary());
-        assert!(follower.take_expired(at(1000), 9).is_empty());
+        assert!(follower.take_expired(secs(1000), 9).is_empty());
         assert_eq!(follower.row(3), Some(rows[1].clone()));
     }
 
@@ -555,57 +558,57 @@ mod tests {
     fn long_leases_are_checkpointed_at_intervals() {
         let mut lessor = Lessor::new(2);
         lessor.enable_checkpoints();
-        lessor.grant(1, 1000, at(0)).unwrap();
-        lessor.promote(at(0), at(0));
-        lessor.grant(2, 300, at(0)).unwrap();
-        lessor.grant(3, 2000, at(0)).unwrap();
-        lessor.grant(4, 2000, at(0)).unwrap();
+        lessor.grant(1, 1000, secs(0)).unwrap();
+        lessor.promote(secs(0), secs(0));
+        lessor.grant(2, 300, secs(0)).unwrap();
+        lessor.grant(3, 2000, secs(0)).unwrap();
+        lessor.grant(4, 2000, secs(0)).unwrap();
         lessor.revoke(4).unwrap();
-        assert!(lessor.due_checkpoints(at(299), 9).is_empty());
-        assert_eq!(lessor.due_checkpoints(at(300), 1), [(1, 700)]);
-        assert_eq!(lessor.due_checkpoints(at(300), 9), [(3, 1700)]);
-        assert!(lessor.due_checkpoints(at(599), 9).is_empty());
+        assert!(lessor.due_checkpoints(secs(299), 9).is_empty());
+        assert_eq!(lessor.due_checkpoints(secs(300), 1), [(1, 700)]);
+        assert_eq!(lessor.due_checkpoints(secs(300), 9), [(3, 1700)]);
+        assert!(lessor.due_checkpoints(secs(599), 9).is_empty());
         // Once it is through the log, the next one is planned from then on.
-        for (id, left) in [(1, 700), (3, 1700)] {
-            assert!(lessor.checkpoint(id, left, at(301)));
+        for (id, remaining) in [(1, 700), (3, 1700)] {
+            assert!(lessor.checkpoint(id, remaining, secs(301)));
             assert!(lessor.must_forget_checkpoint(id));
         }
-        assert_eq!(lessor.renew(3, at(600)), Ok(Some(2000)));
+        assert_eq!(lessor.renew(3, secs(600)), Ok(Some(2000)));
         assert!(!lessor.must_forget_checkpoint(3));
-        assert_eq!(lessor.due_checkpoints(at(601), 9), [(1, 399), (3, 1999)]);
+        assert_eq!(lessor.due_checkpoints(secs(601), 9), [(1, 399), (3, 1999)]);
         // The next leader starts from the checkpoint, and nothing is due on a follower.
-        lessor.checkpoint(1, 399, at(601));
+        lessor.checkpoint(1, 399, secs(601));
         lessor.demote();
-        assert!(lessor.due_checkpoints(at(5000), 9).is_empty());
-        lessor.promote(at(5000), at(1));
-        assert_eq!(lessor.time_to_live(1, at(5000)).unwrap().remaining, 400);
-        assert_eq!(lessor.time_to_live(3, at(5000)).unwrap().remaining, 2001);
+        assert!(lessor.due_checkpoints(secs(5000), 9).is_empty());
+        lessor.promote(secs(5000), secs(1));
+        assert_eq!(lessor.time_to_live(1, secs(5000)).unwrap().remaining, 400);
+        assert_eq!(lessor.time_to_live(3, secs(5000)).unwrap().remaining, 2001);
     }
 
     #[test]
     fn no_checkpoint_is_due_unless_enabled() {
         let mut lessor = leader();
-        lessor.grant(1, 1000, at(0)).unwrap();
-        lessor.checkpoint(1, 700, at(0));
-        assert!(lessor.due_checkpoints(at(900), 9).is_empty());
+        lessor.grant(1, 1000, secs(0)).unwrap();
+        lessor.checkpoint(1, 700, secs(0));
+        assert!(lessor.due_checkpoints(secs(900), 9).is_empty());
         assert!(!lessor.must_forget_checkpoint(1));
     }
 
     #[test]
-    fn a_lease_with_its_full_ttl_is_checkpointed_later() {
+    fn lease_with_full_ttl_is_checkpointed_later() {
         let mut lessor = Lessor::new(2);
         lessor.enable_checkpoints();
-        lessor.grant(1, 1000, at(0)).unwrap();
-        lessor.promote(at(0), at(400));
-        assert!(lessor.due_checkpoints(at(300), 9).is_empty());
-        assert_eq!(lessor.due_checkpoints(at(600), 9), [(1, 800)]);
+        lessor.grant(1, 1000, secs(0)).unwrap();
+        lessor.promote(secs(0), secs(400));
+        assert!(lessor.due_checkpoints(secs(300), 9).is_empty());
+        assert_eq!(lessor.due_checkpoints(secs(600), 9), [(1, 800)]);
     }
 
     #[test]
-    fn a_row_is_read_as_it_was_written() {
+    fn lease_row_round_trips() {
         let mut lessor = leader();
-        lessor.grant(-7, 60, at(0)).unwrap();
-        lessor.checkpoint(-7, 30, at(0));
+        lessor.grant(-7, 60, secs(0)).unwrap();
+        lessor.checkpoint(-7, 30, secs(0));
         let row = lessor.row(-7).unwrap();
         let mut other = Lessor::new(2);
         other.load(&row).unwrap();

@@ -55,5 +55,5 @@ pub use new_cluster::{NewCluster, RestorePass};
 pub use persisted::{Persisted, applied_of, cluster_version_of, persisted};
 pub use revoked::Revoked;
 pub use short::{is_short, is_short_txn};
-pub use v2store::{founding_snapshot, raft_snapshot, v2_store};
+pub use v2store::{bootstrap_snapshot, raft_snapshot, v2_store};
 pub use version::Version;

@@ -232,6 +232,7 @@ impl<E: Engine> Machine<E> {
                 next.applied.index, old.applied.index
             )));
         }
+
         let rows = next.view.snapshot();
         let has_auth_revision = has_auth_revision(rows)?;
         let leases = lease_rows(rows)?;
@@ -239,6 +240,7 @@ impl<E: Engine> Machine<E> {
         lessor.replace(&leases, now).map_err(Fatal::Store)?;
         self.store.replace(store);
         drop(lessor);
+
         // As in etcd, tokens survive a snapshot, even though it may have deleted their users.
         lock(&self.tokens).set_enabled(next.auth.is_enabled());
         self.has_auth_revision = has_auth_revision;
@@ -288,8 +290,8 @@ impl<E: Engine> Machine<E> {
     ///
     /// The batch ends early if it takes much memory, or has very many puts. Pass [`Outcome::rest_of`] the entries to the next call.
     ///
-    /// `now` affects the deadlines of leases and never the data. `wanted` returns whether a caller waits for the reply
-    /// to a request; if not, no rows are read for it.
+    /// `now` affects the deadlines of leases and never the data. `is_awaited` returns whether a caller waits for the
+    /// reply to a request; if not, no rows are read for it.
     ///
     /// # Errors
     /// A client's mistake is never an error here. Any error is fatal.
@@ -297,12 +299,13 @@ impl<E: Engine> Machine<E> {
         &mut self,
         entries: &[Entry],
         now: Duration,
-        wanted: &dyn Fn(u64) -> bool,
+        is_awaited: &dyn Fn(u64) -> bool,
     ) -> Result<Outcome<E::Snapshot>, Fatal> {
         let (entries, put_keys) = limit_puts(entries);
         self.store.prefetch(put_keys)?;
         let mut writer = self.store.begin();
         writer.reserve(entries.len(), data_bytes(entries));
+
         let mut batch = Batch {
             writer,
             lessor: &self.lessor,
@@ -311,7 +314,7 @@ impl<E: Engine> Machine<E> {
             quota: cost::quota(self.options.quota_bytes),
             next: Published::clone(&self.published),
             now,
-            wanted,
+            is_awaited,
             max_response_bytes: self.max_response_bytes,
             replies: Vec::with_capacity(entries.len()),
             beyond_quota: Vec::new(),
@@ -320,29 +323,32 @@ impl<E: Engine> Machine<E> {
             term_began: false,
             removed_self: false,
         };
+
         if !self.has_auth_revision {
             batch.write_auth_revision()?;
         }
+
         for entry in entries {
-            let at = Applied {
+            let position = Applied {
                 index: entry.index.unwrap_or_default(),
                 term: entry.term.unwrap_or_default(),
             };
-            if at.index <= batch.next.applied.index {
+            if position.index <= batch.next.applied.index {
                 continue;
             }
-            if at.index != batch.next.applied.index + 1 {
+            if position.index != batch.next.applied.index + 1 {
                 return Err(Fatal::Entry {
-                    index: at.index,
+                    index: position.index,
                     reason: format!("entry {} was applied last", batch.next.applied.index),
                 });
             }
-            apply_entry(&mut batch, entry, at.index)?;
-            batch.next.applied = at;
+            apply_entry(&mut batch, entry, position.index)?;
+            batch.next.applied = position;
             if batch.writer.row_bytes() >= MAX_BATCH_BYTES {
                 break;
             }
         }
+
         batch.write_applied()?;
         let Batch {
             writer,
@@ -355,6 +361,7 @@ impl<E: Engine> Machine<E> {
             removed_self,
             ..
         } = batch;
+
         let committed = writer.commit()?;
         next.view = committed.view;
         self.published = Arc::new(next);
@@ -439,10 +446,10 @@ impl<E: Engine> Machine<E> {
 /// The first entries, up to [`MAX_BATCH_PUTS`], and the keys that they put.
 fn limit_puts(entries: &[Entry]) -> (&[Entry], Vec<&[u8]>) {
     let mut keys = Vec::with_capacity(entries.len().min(MAX_BATCH_PUTS));
-    for (at, entry) in entries.iter().enumerate() {
+    for (position, entry) in entries.iter().enumerate() {
         request::add_put_keys(entry.data(), &mut keys);
         if keys.len() >= MAX_BATCH_PUTS {
-            return (&entries[..=at], keys);
+            return (&entries[..=position], keys);
         }
     }
     (entries, keys)
@@ -460,11 +467,13 @@ fn load<S: Read>(view: View<S>) -> Result<Published<S>, Fatal> {
         None => Downgrade::default(),
     };
     let removed = removed.map(|(key, _)| key);
+
     let auth = Auth::load(
         all_rows(rows, Family::Auth)?.into_iter(),
         all_rows(rows, Family::AuthUsers)?.into_iter(),
         all_rows(rows, Family::AuthRoles)?.into_iter(),
     );
+
     Ok(Published {
         auth: Arc::new(auth.map_err(Fatal::Store)?),
         applied: Applied {
@@ -481,8 +490,10 @@ fn load<S: Read>(view: View<S>) -> Result<Published<S>, Fatal> {
 }
 
 fn lease_rows<R: Read>(rows: &R) -> Result<Vec<Bytes>, Fatal> {
-    let rows = all_rows(rows, Family::Lease)?.into_iter();
-    Ok(rows.map(|(_, row)| row).collect())
+    Ok(all_rows(rows, Family::Lease)?
+        .into_iter()
+        .map(|(_, row)| row)
+        .collect())
 }
 
 fn has_auth_revision<R: Read>(rows: &R) -> Result<bool, Fatal> {
@@ -521,8 +532,8 @@ fn apply_entry<E: Engine>(
 
 /// Locks the lessor or the tokens, ignoring poison. They have no intermediate states, so a panic elsewhere leaves them
 /// consistent.
-pub(crate) fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The header of a reply. The API layer fills in the other fields.

@@ -55,10 +55,12 @@ fn null_is_empty<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String
 /// JSON as Go writes it: Go escapes five characters that JSON does not require escaping.
 pub(crate) fn go_json<T: Serialize>(value: &T) -> Bytes {
     // These types have string keys only, and so always have a JSON form.
-    let text = serde_json::to_string(value).unwrap_or_default();
-    let text = text.replace('&', "\\u0026");
-    let text = text.replace('<', "\\u003c").replace('>', "\\u003e");
-    let text = text.replace('\u{2028}', "\\u2028");
+    let text = serde_json::to_string(value)
+        .unwrap_or_default()
+        .replace('&', "\\u0026")
+        .replace('<', "\\u003c")
+        .replace('>', "\\u003e")
+        .replace('\u{2028}', "\\u2028");
     text.replace('\u{2029}', "\\u2029").into()
 }
 
@@ -191,18 +193,20 @@ pub enum MemberChange {
 pub fn decode(change: &ConfChange) -> Result<MemberChange, String> {
     let node = change.node_id();
     let context = change.context.as_deref().unwrap_or_default();
-    let json = |error: serde_json::Error| format!("the member of a conf change: {error}");
-    let same = |id: u64| {
+    let json_error = |error: serde_json::Error| format!("the member of a conf change: {error}");
+    let check_id = |id: u64| {
         if id == node {
             Ok(())
         } else {
             Err(format!("a conf change of member {node:x} describes {id:x}"))
         }
     };
+
     match ConfChangeType::try_from(change.r#type.unwrap_or_default()) {
         Ok(ConfChangeType::ConfChangeAddNode | ConfChangeType::ConfChangeAddLearnerNode) => {
-            let Change { member, is_promote } = serde_json::from_slice(context).map_err(json)?;
-            same(member.id)?;
+            let Change { member, is_promote } =
+                serde_json::from_slice(context).map_err(json_error)?;
+            check_id(member.id)?;
             Ok(if is_promote {
                 MemberChange::Promote(node)
             } else {
@@ -211,8 +215,8 @@ pub fn decode(change: &ConfChange) -> Result<MemberChange, String> {
         }
         Ok(ConfChangeType::ConfChangeRemoveNode) => Ok(MemberChange::Remove(node)),
         Ok(ConfChangeType::ConfChangeUpdateNode) => {
-            let member: Member = serde_json::from_slice(context).map_err(json)?;
-            same(member.id)?;
+            let member: Member = serde_json::from_slice(context).map_err(json_error)?;
+            check_id(member.id)?;
             Ok(MemberChange::Update(member))
         }
         Err(_) => Err(format!(
@@ -255,8 +259,9 @@ impl Members {
             found.members.insert(member.id, member);
         }
         for key in removed {
-            let id = std::str::from_utf8(&key).ok();
-            let id = id.and_then(|text| u64::from_str_radix(text, 16).ok());
+            let id = std::str::from_utf8(&key)
+                .ok()
+                .and_then(|text| u64::from_str_radix(text, 16).ok());
             let id =
                 id.ok_or_else(|| format!("the row of removed member {}", key.escape_ascii()))?;
             found.removed.insert(id);
@@ -282,8 +287,10 @@ impl Members {
     /// The changes that turn these members into those of `next`. Removals come first, since another member may have
     /// taken over their URLs.
     pub fn changes_to(&self, next: &Self) -> Vec<MemberChange> {
-        let gone = self.iter().filter(|member| next.get(member.id).is_none());
-        let mut changes: Vec<_> = gone.map(|member| MemberChange::Remove(member.id)).collect();
+        let removed = self.iter().filter(|member| next.get(member.id).is_none());
+        let mut changes: Vec<_> = removed
+            .map(|member| MemberChange::Remove(member.id))
+            .collect();
         for member in next.iter() {
             let Some(old) = self.get(member.id) else {
                 changes.push(MemberChange::Add(member.clone()));
@@ -342,11 +349,12 @@ impl Members {
         if self.is_removed(id) {
             return Err(Error::MemberNotFound);
         }
+
         let known = self.get(id);
         match change {
             MemberChange::Add(_) if known.is_some() => Err(Error::MemberExist),
             MemberChange::Add(member) => {
-                self.free_urls(member)?;
+                self.check_urls_are_free(member)?;
                 if member.is_learner && self.learners().count() >= max_learners {
                     return Err(Error::TooManyLearners);
                 }
@@ -364,13 +372,15 @@ impl Members {
                 Err(Error::MemberNotEnoughStarted)
             }
             MemberChange::Remove(_) => Ok(()),
-            MemberChange::Update(member) => self.free_urls(member),
+            MemberChange::Update(member) => self.check_urls_are_free(member),
         }
     }
 
-    fn free_urls(&self, member: &Member) -> Result<(), Error> {
-        let others = self.iter().filter(|other| other.id != member.id);
-        let mut taken = others.flat_map(|other| &other.peer_urls);
+    fn check_urls_are_free(&self, member: &Member) -> Result<(), Error> {
+        let mut taken = self
+            .iter()
+            .filter(|other| other.id != member.id)
+            .flat_map(|other| &other.peer_urls);
         if taken.any(|url| member.peer_urls.contains(url)) {
             Err(Error::PeerUrlExist)
         } else {
@@ -486,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_has_etcds_json() {
+    fn member_json_matches_etcd() {
         let check = |member: &Member, expected: &str| {
             let (key, row) = member.row();
             assert_eq!(key, format!("{:x}", member.id));
@@ -516,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_refused_as_etcd_refuses_them() {
+    fn changes_are_validated_as_in_etcd() {
         let mut cluster = members(&[member(1, false), member(2, false), member(3, true)]);
         cluster.apply(&MemberChange::Add(member(9, false)));
         cluster.apply(&MemberChange::Remove(9));
@@ -524,6 +534,7 @@ mod tests {
             peer_urls: vec![format!("http://10.0.0.{url}:2380")],
             ..member(id, false)
         };
+
         let check = |change: MemberChange, expected| {
             assert_eq!(cluster.validate(&change, 1), expected, "{change:?}");
         };
@@ -543,12 +554,14 @@ mod tests {
         check(MemberChange::Promote(8), Err(Error::MemberNotFound));
         check(MemberChange::Remove(1), Ok(()));
         check(MemberChange::Remove(8), Err(Error::MemberNotFound));
+
         let last = members(&[member(1, false), member(3, true)]);
         assert_eq!(
             last.validate(&MemberChange::Remove(1), 1),
             Err(Error::MemberNotEnoughStarted)
         );
         assert_eq!(last.validate(&MemberChange::Remove(3), 1), Ok(()));
+
         check(MemberChange::Update(with_url(1, 1)), Ok(()));
         check(MemberChange::Update(with_url(1, 7)), Ok(()));
         check(
@@ -567,6 +580,8 @@ mod tests {
             name: String::new(),
             ..member(id, false)
         };
+
+        // The members, and whether a voter may be added, member 1 removed, and a learner promoted.
         let check = |list: &[Member], add, remove_1, promote| {
             let cluster = members(list);
             assert_eq!(cluster.may_add_voter(), add, "add to {list:?}");
@@ -577,7 +592,9 @@ mod tests {
             );
             assert_eq!(cluster.may_promote(), promote, "promote in {list:?}");
         };
-        let (a, b, c) = (member(1, false), member(2, false), member(3, false));
+        let a = member(1, false);
+        let b = member(2, false);
+        let c = member(3, false);
         check(std::slice::from_ref(&a), true, false, true);
         check(&[a.clone(), b.clone()], true, true, true);
         check(&[a.clone(), unstarted(2)], false, false, true);
@@ -587,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn conf_changes_decode_to_what_they_were_made_of() {
+    fn conf_changes_round_trip() {
         let learner = member(4, true);
         let check = |change: ConfChange, expected| assert_eq!(decode(&change), Ok(expected));
         check(add(1, &learner), MemberChange::Add(learner.clone()));

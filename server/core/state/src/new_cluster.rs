@@ -31,7 +31,7 @@ pub struct NewCluster {
 }
 
 /// Buckets that are written even if the source has none, in the order of their names.
-const CHANGED: [Bucket; 4] = [
+const REWRITTEN: [Bucket; 4] = [
     Bucket::Key,
     Bucket::Members,
     Bucket::MembersRemoved,
@@ -65,10 +65,10 @@ impl NewCluster {
     /// [`RestorePass::finish`] after the last row.
     pub fn into_sink<'a, K: BucketSink>(&'a self, sink: &'a mut K) -> RestorePass<'a, K> {
         RestorePass {
-            refound: self,
+            new_cluster: self,
             sink,
             bucket: Bucket::Other,
-            missing: &CHANGED,
+            missing: &REWRITTEN,
             newest: 0,
             meta: BTreeMap::new(),
         }
@@ -77,7 +77,7 @@ impl NewCluster {
 
 /// A pass over the rows. Two passes over the same rows give the same rows.
 pub struct RestorePass<'a, K> {
-    refound: &'a NewCluster,
+    new_cluster: &'a NewCluster,
     sink: &'a mut K,
     bucket: Bucket,
     /// Buckets that the sink has not got yet.
@@ -117,7 +117,8 @@ impl<K: BucketSink> BucketSink for RestorePass<'_, K> {
                         "its bucket has too many rows",
                     ));
                 }
-                let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+                let key = Bytes::copy_from_slice(key);
+                let value = Bytes::copy_from_slice(value);
                 self.meta.insert(key, value);
                 return Ok(());
             }
@@ -156,7 +157,7 @@ impl<K: BucketSink> RestorePass<'_, K> {
         let rows = match self.bucket {
             Bucket::Key => self.revision_bump_row()?,
             Bucket::Members => {
-                let members = self.refound.members.iter();
+                let members = self.new_cluster.members.iter();
                 // IDs are hexadecimal without padding, so their order is not that of the keys.
                 members.map(|member| member.row()).collect()
             }
@@ -172,10 +173,10 @@ impl<K: BucketSink> RestorePass<'_, K> {
 
     /// The row without a value that raises the newest revision.
     fn revision_bump_row(&mut self) -> Result<BTreeMap<Bytes, Bytes>, CopyError<K::Error>> {
-        if self.refound.bump == 0 {
+        if self.new_cluster.bump == 0 {
             return Ok(BTreeMap::new());
         }
-        let newest = self.newest.checked_add_unsigned(self.refound.bump);
+        let newest = self.newest.checked_add_unsigned(self.new_cluster.bump);
         let Some(newest) = newest.filter(|newest| *newest < i64::MAX) else {
             let key = Revision::start(self.newest).encode();
             return Err(foreign_row_error(
@@ -195,11 +196,11 @@ impl<K: BucketSink> RestorePass<'_, K> {
         let number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
         let NewCluster {
             members, applied, ..
-        } = self.refound;
+        } = self.new_cluster;
         put(CONSISTENT_INDEX, number(applied.index));
         put(TERM, number(applied.term));
         put(CONF_STATE, conf_state_json(&members.conf_state()));
-        if self.refound.mark_compacted && self.newest > 0 {
+        if self.new_cluster.mark_compacted && self.newest > 0 {
             put(SCHEDULED_COMPACT, Revision::start(self.newest).encode());
         }
         meta
@@ -222,12 +223,12 @@ mod tests {
     use crate::Member;
 
     type Rows = Vec<(String, Vec<(Vec<u8>, Vec<u8>)>)>;
-    type Old<'a> = [(&'a str, Vec<(Vec<u8>, &'a [u8])>)];
+    type SourceBuckets<'a> = [(&'a str, Vec<(Vec<u8>, &'a [u8])>)];
 
     #[derive(Default)]
-    struct Kept(Rows);
+    struct RecordingSink(Rows);
 
-    impl BucketSink for Kept {
+    impl BucketSink for RecordingSink {
         type Error = Infallible;
 
         fn bucket(&mut self, name: &str) -> Result<(), Infallible> {
@@ -242,7 +243,7 @@ mod tests {
         }
     }
 
-    fn refound(bump: u64, mark_compacted: bool) -> NewCluster {
+    fn new_cluster(bump: u64, mark_compacted: bool) -> NewCluster {
         let member = |id| Member {
             id,
             ..Member::default()
@@ -256,12 +257,12 @@ mod tests {
         }
     }
 
-    fn changed(
-        refound: &NewCluster,
-        buckets: &Old<'_>,
+    fn restore(
+        new_cluster: &NewCluster,
+        buckets: &SourceBuckets<'_>,
     ) -> Result<(Rows, i64), CopyError<Infallible>> {
-        let mut kept = Kept::default();
-        let mut sink = refound.into_sink(&mut kept);
+        let mut recorded = RecordingSink::default();
+        let mut sink = new_cluster.into_sink(&mut recorded);
         for (name, rows) in buckets {
             sink.bucket(name)?;
             for (key, value) in rows {
@@ -269,7 +270,7 @@ mod tests {
             }
         }
         let newest = sink.finish()?;
-        Ok((kept.0, newest))
+        Ok((recorded.0, newest))
     }
 
     fn revision(main: i64) -> Vec<u8> {
@@ -277,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn members_and_the_place_in_the_log_are_new_and_all_else_is_copied() {
+    fn restore_replaces_members_and_log_position() {
         let old = [
             ("auth", vec![(b"a".to_vec(), &b"1"[..])]),
             ("key", vec![(revision(7), b"kv")]),
@@ -289,17 +290,20 @@ mod tests {
             ),
             ("test", vec![]),
         ];
-        let (rows, newest) = changed(&refound(0, false), &old).unwrap();
+
+        let (rows, newest) = restore(&new_cluster(0, false), &old).unwrap();
         assert_eq!(newest, 7);
         let names: Vec<&str> = rows.iter().map(|(name, _)| &name[..]).collect();
         assert_eq!(
             names,
             ["auth", "key", "members", "members_removed", "meta", "test"]
         );
+
         assert_eq!(rows[0].1, [(b"a".to_vec(), b"1".to_vec())]);
         assert_eq!(rows[1].1, [(revision(7), b"kv".to_vec())]);
-        let keys =
-            |at: usize| -> Vec<&[u8]> { rows[at].1.iter().map(|(key, _)| &key[..]).collect() };
+        let keys = |bucket: usize| -> Vec<&[u8]> {
+            rows[bucket].1.iter().map(|(key, _)| &key[..]).collect()
+        };
         assert_eq!(keys(2), [&b"1f"[..], b"f"]);
         assert!(keys(3).is_empty());
         assert_eq!(
@@ -311,22 +315,22 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_revision_rises_and_is_compacted() {
+    fn bump_raises_and_compacts_revision() {
         let old = [("key", vec![(revision(7), &b"kv"[..])])];
-        let (rows, newest) = changed(&refound(100, true), &old).unwrap();
+        let (rows, newest) = restore(&new_cluster(100, true), &old).unwrap();
         assert_eq!(newest, 107);
         assert_eq!(rows[0].1[1], (revision(107), Vec::new()));
         let scheduled = rows[3].1.iter().find(|(key, _)| key == SCHEDULED_COMPACT);
         assert_eq!(scheduled.unwrap().1, revision(107));
         for bump in [i64::MAX as u64 - 7, u64::MAX] {
-            let refused = changed(&refound(bump, true), &old).unwrap_err();
+            let refused = restore(&new_cluster(bump, true), &old).unwrap_err();
             assert!(refused.to_string().contains("cannot rise"), "{refused}");
         }
     }
 
     #[test]
-    fn an_empty_state_has_what_a_start_needs() {
-        let (rows, newest) = changed(&refound(0, true), &[]).unwrap();
+    fn empty_state_gets_required_buckets() {
+        let (rows, newest) = restore(&new_cluster(0, true), &[]).unwrap();
         assert_eq!(newest, 0);
         let names: Vec<&str> = rows.iter().map(|(name, _)| &name[..]).collect();
         assert_eq!(names, ["key", "members", "members_removed", "meta"]);

@@ -31,7 +31,8 @@ pub fn persisted<E: Engine>(engine: &E) -> Result<Option<Persisted>, Fatal> {
         let Some(index) = row(CONSISTENT_INDEX)? else {
             return Ok(None);
         };
-        let (term, conf_state) = (row(TERM)?, row(CONF_STATE)?);
+        let term = row(TERM)?;
+        let conf_state = row(CONF_STATE)?;
         if row(CONSISTENT_INDEX)?.as_ref() != Some(&index) {
             continue;
         }
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn etcds_form_of_the_membership_is_read() {
+    fn etcds_conf_state_json_is_parsed() {
         let json = br#"{"voters":[10276657743932975437,2],"learners":[3],"auto_leave":false}"#;
         let state = conf_state_of(json).unwrap();
         assert_eq!(state.voters, [10_276_657_743_932_975_437, 2]);

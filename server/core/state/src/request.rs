@@ -30,20 +30,23 @@ pub fn decode(data: Bytes) -> Result<InternalRaftRequest, DecodeError> {
     match InternalRaftRequest::decode(data.clone()) {
         Ok(request) => Ok(request),
         // Retries after any error: one that is not about the depth occurs again.
-        Err(_) => deep_request(data),
+        Err(_) => decode_deep_request(data),
     }
 }
 
 /// Adds the keys that a request puts, if it passes its comparisons. It is only a hint, so it reads no more than it must,
 /// and skips nested transactions and what is malformed.
 pub fn add_put_keys<'a>(data: &'a [u8], keys: &mut Vec<&'a [u8]>) {
-    let only = |number, data| fields(data).filter_map(move |of| (of.0 == number).then_some(of.1));
-    let key_of = |put| only(PUT_KEY, put).next();
+    let fields_numbered = |wanted, data| {
+        fields(data).filter_map(move |(number, field)| (number == wanted).then_some(field))
+    };
+    let key_of = |put| fields_numbered(PUT_KEY, put).next();
     for (number, request) in fields(data) {
         match number {
             REQUEST_PUT => keys.extend(key_of(request)),
             REQUEST_TXN => {
-                let puts = only(SUCCESS, request).flat_map(|op| only(OP_PUT, op));
+                let puts =
+                    fields_numbered(SUCCESS, request).flat_map(|op| fields_numbered(OP_PUT, op));
                 keys.extend(puts.filter_map(key_of));
             }
             _ => {}
@@ -66,16 +69,16 @@ fn fields(mut data: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     })
 }
 
-fn deep_request(data: Bytes) -> Result<InternalRaftRequest, DecodeError> {
+fn decode_deep_request(data: Bytes) -> Result<InternalRaftRequest, DecodeError> {
     let (rest, parts) = split_fields(data, &[REQUEST_TXN])?;
     let mut request = InternalRaftRequest::decode(rest)?;
     for (_, txn) in parts {
-        request.txn = Some(deep_txn(txn, 1)?);
+        request.txn = Some(decode_deep_txn(txn, 1)?);
     }
     Ok(request)
 }
 
-fn deep_txn(data: Bytes, depth: usize) -> Result<TxnRequest, DecodeError> {
+fn decode_deep_txn(data: Bytes, depth: usize) -> Result<TxnRequest, DecodeError> {
     if depth > MAX_DEPTH {
         // The library decodes a few more levels, or returns an error.
         return TxnRequest::decode(data);
@@ -86,7 +89,7 @@ fn deep_txn(data: Bytes, depth: usize) -> Result<TxnRequest, DecodeError> {
         let (rest, nested) = split_fields(op, &[OP_TXN])?;
         let mut op = RequestOp::decode(rest)?;
         for (_, nested) in nested {
-            op.request = Some(Request::RequestTxn(deep_txn(nested, depth + 1)?));
+            op.request = Some(Request::RequestTxn(decode_deep_txn(nested, depth + 1)?));
         }
         match branch {
             SUCCESS => txn.success.push(op),
@@ -96,18 +99,19 @@ fn deep_txn(data: Bytes, depth: usize) -> Result<TxnRequest, DecodeError> {
     Ok(txn)
 }
 
-/// Splits a message into the rest and its `wanted` fields, which are messages, in order.
+/// Splits a message into the rest and the fields with these `numbers`, which are messages, in order.
 fn split_fields(
     mut data: Bytes,
-    wanted: &[u32],
+    numbers: &[u32],
 ) -> Result<(BytesMut, Vec<(u32, Bytes)>), DecodeError> {
-    let (mut rest, mut parts) = (BytesMut::new(), Vec::new());
+    let mut rest = BytesMut::new();
+    let mut parts = Vec::new();
     while !data.is_empty() {
         let mut field = data.clone();
         let (number, kind) = decode_key(&mut data)?;
         skip_field(kind, number, &mut data, DecodeContext::default())?;
         field.truncate(field.len() - data.len());
-        if wanted.contains(&number) {
+        if numbers.contains(&number) {
             decode_key(&mut field)?;
             decode_varint(&mut field)?;
             parts.push((number, field));
@@ -153,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_may_lie_in_each_other_as_deep_as_in_etcd() {
+    fn nested_transactions_decode_to_etcds_depth() {
         for depth in [0, 1, 40, 60, 128, MAX_DEPTH] {
             let request = nested(depth);
             let data = Bytes::from(request.encode_to_vec());
@@ -167,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_puts_are_found_without_decoding() {
+    fn put_keys_are_found_without_decoding() {
         let put = InternalRaftRequest {
             id: 9,
             put: Some(PutRequest {
@@ -178,7 +182,8 @@ mod tests {
             }),
             ..InternalRaftRequest::default()
         };
-        let (put, txn) = (put.encode_to_vec(), nested(2).encode_to_vec());
+        let put = put.encode_to_vec();
+        let txn = nested(2).encode_to_vec();
         let mut keys = Vec::new();
         for data in [&put[..], &txn, &put[..put.len() - 1], &[0xff; 9], &[]] {
             add_put_keys(data, &mut keys);
@@ -187,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_stays_none() {
+    fn malformed_request_fails_to_decode() {
         let cut = |data: Vec<u8>| Bytes::from(data[..data.len() - 1].to_vec());
         assert!(decode(cut(nested(60).encode_to_vec())).is_err());
         assert!(decode(Bytes::from_static(&[0xff; 9])).is_err());

@@ -15,8 +15,10 @@ const MAX_BYTES: usize = 64 << 10;
 /// Whether an entry is a put, a lease grant, a deletion of one key, or a short transaction.
 pub fn is_short(entry: &Entry) -> bool {
     let is_normal = entry.r#type.unwrap_or_default() == EntryType::EntryNormal as i32;
-    let data = entry.data.clone();
-    let data = data.filter(|data| is_normal && data.len() <= MAX_BYTES);
+    let data = entry
+        .data
+        .clone()
+        .filter(|data| is_normal && data.len() <= MAX_BYTES);
     data.and_then(|data| request::decode(data).ok())
         .is_some_and(|r| {
             r.put.is_some()
@@ -58,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_touch_many_keys_is_not_short() {
+    fn range_and_revoke_requests_are_not_short() {
         let delete = |range_end: &'static str| DeleteRangeRequest {
             range_end: range_end.into(),
             ..DeleteRangeRequest::default()

@@ -56,8 +56,9 @@ impl LogSurvey {
     pub fn add(&mut self, entry: &Entry) {
         let data = entry.data.clone().unwrap_or_default();
         if is_conf_change(entry) {
-            let change = ConfChange::decode(data).ok();
-            let change = change.and_then(|change| members::decode(&change).ok());
+            let change = ConfChange::decode(data)
+                .ok()
+                .and_then(|change| members::decode(&change).ok());
             self.changes
                 .extend(change.map(|change| (entry.index(), change)));
             return;
@@ -115,8 +116,14 @@ impl LogSurvey {
             };
         }
 
-        let (raft, state) = (conf_state_of(snapshot), listed.conf_state());
-        let role = |of: &ConfState, id| (of.voters.contains(&id), of.learners.contains(&id));
+        let raft = conf_state_of(snapshot);
+        let state = listed.conf_state();
+        let role = |conf_state: &ConfState, id| {
+            (
+                conf_state.voters.contains(&id),
+                conf_state.learners.contains(&id),
+            )
+        };
         let all = [&raft.voters, &raft.learners, &state.voters, &state.learners];
         let mut all = all.into_iter().flatten().copied();
         all.find(|id| match is_promoted.get(id) {
@@ -188,7 +195,8 @@ pub fn replay<E: Engine>(
         modernize(entry, hash).map_err(|reason| Fatal::Entry { index, reason })?;
     }
 
-    let (mut rest, mut is_denied) = (&entries[..], false);
+    let mut rest = &entries[..];
+    let mut is_denied = false;
     while !rest.is_empty() {
         let outcome = machine.apply(rest, Duration::ZERO, &|_| false)?;
         is_denied |= outcome.replies.iter().any(|(_, reply)| {
@@ -225,7 +233,7 @@ fn modernize(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Applied, Member, founding_snapshot};
+    use crate::{Applied, Member, bootstrap_snapshot};
 
     fn member(id: u64, is_learner: bool) -> Member {
         Member {
@@ -237,8 +245,10 @@ mod tests {
     }
 
     fn listed(members: &[(u64, bool)]) -> Members {
-        let members = members.iter();
-        members.map(|&(id, learner)| member(id, learner)).collect()
+        members
+            .iter()
+            .map(|&(id, learner)| member(id, learner))
+            .collect()
     }
 
     /// A snapshot at entry 10, and a survey of the changes after it.
@@ -257,11 +267,11 @@ mod tests {
             });
         }
         let start = Applied { index: 10, term: 2 };
-        (founding_snapshot(&listed(at_start), start), survey)
+        (bootstrap_snapshot(&listed(at_start), start), survey)
     }
 
     #[test]
-    fn the_members_are_those_of_the_snapshot_with_the_valid_changes() {
+    fn old_cluster_applies_valid_changes_to_snapshot() {
         let same_url = Member {
             id: 9,
             ..member(1, false)
@@ -287,12 +297,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_certain_difference_from_raft_is_reported() {
+    fn only_certain_membership_differences_are_reported() {
         let check = |changes: &[ConfChange], applied, state: &[(u64, bool)], expected| {
             let (snapshot, survey) = log(&[(1, false), (2, true)], changes, applied);
             let found = survey.misfiled_member(&snapshot, &listed(state));
             assert_eq!(found, expected, "{changes:?} {applied} {state:?}");
         };
+
+        // The members of the state as (ID, is learner), and the member that is reported.
         let unchanged = [(1, false), (2, true)];
         check(&[], 10, &unchanged, None);
         check(&[], 10, &[(1, false)], Some(2));

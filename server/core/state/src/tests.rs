@@ -159,12 +159,13 @@ fn all_rows(engine: &MemEngine) -> Vec<(Family, Bytes, Bytes)> {
 }
 
 /// A log that touches everything.
-fn whole_log() -> Log {
+fn sample_log() -> Log {
     let mut log = Log::default();
     for change in members::bootstrap_changes(&[member(2), member(1)]) {
         log.change(change);
     }
     log.add(EntryType::EntryNormal, Vec::new());
+
     log.request(InternalRaftRequest {
         cluster_version_set: Some(ClusterVersionSetRequest {
             ver: "3.7.0".to_owned(),
@@ -181,11 +182,13 @@ fn whole_log() -> Log {
         }),
         ..InternalRaftRequest::default()
     });
+
     log.grant(7, 60);
     log.put("a", "1", 7);
     log.put("b", "1", 7);
     log.put("c", "1", 0);
     log.put("c", "2", 99);
+
     log.change(members::add(
         50,
         &Member {
@@ -201,10 +204,12 @@ fn whole_log() -> Log {
         },
     ));
     log.change(members::promote(52, 3));
+
     log.alarm(AlarmAction::Activate, AlarmType::Nospace);
     log.put("d", "1", 0);
     log.alarm(AlarmAction::Deactivate, AlarmType::Nospace);
     log.put("d", "1", 0);
+
     log.revoke(7);
     log.compact(4);
     log.put("e", "1", 0);
@@ -213,11 +218,12 @@ fn whole_log() -> Log {
 }
 
 #[test]
-fn entries_do_what_they_say() {
+fn sample_log_yields_expected_state() {
     let engine = Arc::new(MemEngine::default());
     let mut machine = open(&engine);
-    let log = whole_log();
+    let log = sample_log();
     let outcome = apply(&mut machine, &log.entries);
+
     assert!(outcome.term_began && !outcome.removed_self);
     let accepted: Vec<bool> = outcome
         .conf_changes
@@ -230,6 +236,7 @@ fn entries_do_what_they_say() {
     assert_eq!(replies[&51], Err(Error::TooManyLearners));
     assert_eq!(replies[&15], Err(Error::NoSpace));
     assert!(matches!(&replies[&17], Ok(Reply::Put(_))));
+
     let published = machine.published();
     assert_eq!(published.applied.index, log.entries.len() as u64);
     assert_eq!(published.view.revision(), 7);
@@ -240,21 +247,22 @@ fn entries_do_what_they_say() {
     assert_eq!(machine.conf_state().voters, [1, 3]);
     assert!(published.members.is_removed(2));
     assert!(!machine.lessor().lock().unwrap().contains(7));
+
     let all = RangeRequest {
         key: Bytes::from_static(&[0]),
         range_end: Bytes::from_static(&[0]),
         ..RangeRequest::default()
     };
-    let keys = published.view.range(&all).unwrap().kvs;
-    let keys: Vec<&[u8]> = keys.iter().map(|kv| &kv.key[..]).collect();
+    let kvs = published.view.range(&all).unwrap().kvs;
+    let keys: Vec<&[u8]> = kvs.iter().map(|kv| &kv.key[..]).collect();
     assert_eq!(keys, [b"c", b"d", b"e"]);
 }
 
 #[test]
-fn a_replay_after_any_crash_ends_in_the_same_state() {
-    let log = whole_log();
-    let whole = Arc::new(MemEngine::default());
-    let mut machine = open(&whole);
+fn replay_after_crash_reaches_same_state() {
+    let log = sample_log();
+    let reference = Arc::new(MemEngine::default());
+    let mut machine = open(&reference);
     let replies = run(&mut machine, &log);
     for cut in 0..=log.entries.len() {
         for kept in [0, 1, usize::MAX] {
@@ -272,18 +280,22 @@ fn a_replay_after_any_crash_ends_in_the_same_state() {
             let mut machine = open(&engine);
             // The log is read from before what the state holds.
             let from = machine.published().applied.index.saturating_sub(1) as usize;
-            let again = apply(&mut machine, &log.entries[from..]);
-            // Founding members are added by requests without an ID.
-            for (id, reply) in again.replies.into_iter().filter(|(id, _)| *id != 0) {
+            let replayed = apply(&mut machine, &log.entries[from..]);
+            // Initial members are added by requests without an ID.
+            for (id, reply) in replayed.replies.into_iter().filter(|(id, _)| *id != 0) {
                 assert_eq!(reply, replies[&id], "of {id}");
             }
-            assert_eq!(all_rows(&engine), all_rows(&whole), "cut {cut} kept {kept}");
+            assert_eq!(
+                all_rows(&engine),
+                all_rows(&reference),
+                "cut {cut} kept {kept}"
+            );
         }
     }
 }
 
 #[test]
-fn the_request_that_exceeds_the_quota_is_applied_and_gets_no_space() {
+fn request_beyond_quota_is_applied_with_error() {
     let engine = Arc::new(MemEngine::default());
     let mut machine = Machine::open(engine, options(24 << 10)).unwrap();
     let mut log = Log::default();
@@ -309,7 +321,7 @@ fn the_request_that_exceeds_the_quota_is_applied_and_gets_no_space() {
 }
 
 #[test]
-fn an_entry_that_cannot_be_applied_ends_the_process() {
+fn inapplicable_entry_is_fatal() {
     let check = |kind: i32, data: &[u8], index: u64| {
         let mut machine = open(&Arc::new(MemEngine::default()));
         let entry = Entry {
@@ -320,20 +332,24 @@ fn an_entry_that_cannot_be_applied_ends_the_process() {
         };
         machine.apply(&[entry], NOW, &|_| true).unwrap_err()
     };
+
+    // Entry type, data and index: no request, no conf change, a ConfChangeV2, and a gap in the log.
     assert!(matches!(check(0, b"\xff\xff", 1), Fatal::Entry { .. }));
     assert!(matches!(check(1, b"\xff\xff", 1), Fatal::Entry { .. }));
     assert!(matches!(check(2, b"", 1), Fatal::Entry { .. }));
     assert!(matches!(check(0, b"", 2), Fatal::Entry { .. }));
-    let others = [
+
+    let v2_requests = [
         ("DELETE", "/0/version", ""),
         ("PUT", "/1/key", "value"),
         ("PUT", "/0/members/1/attributes", "{"),
         ("PUT", "/0/members/x/attributes", "{}"),
     ];
-    for (method, path, value) in others {
-        let old = old_request(9, method, path, value);
+    for (method, path, value) in v2_requests {
+        let old = v2_request(9, method, path, value);
         assert!(matches!(check(0, &old, 1), Fatal::Entry { .. }), "{path}");
     }
+
     let newer = InternalRaftRequest {
         header: Some(RequestHeader {
             id: 9,
@@ -348,6 +364,7 @@ fn an_entry_that_cannot_be_applied_ends_the_process() {
         check(0, &newer.encode_to_vec(), 1),
         Fatal::Entry { .. }
     ));
+
     let clear = InternalRaftRequest {
         header: Some(RequestHeader {
             id: 9,
@@ -364,18 +381,20 @@ fn an_entry_that_cannot_be_applied_ends_the_process() {
         check(0, &clear.encode_to_vec(), 1),
         Fatal::Entry { .. }
     ));
-    let nothing = InternalRaftRequest {
+
+    let empty = InternalRaftRequest {
         auth_user_add: None,
         ..clear
     };
     assert!(matches!(
-        check(0, &nothing.encode_to_vec(), 1),
+        check(0, &empty.encode_to_vec(), 1),
         Fatal::Unsupported { .. }
     ));
 }
 
 /// A request of etcd's store of version 2, with all the fields that etcd 3.5 always writes.
-fn old_request(id: u8, method: &str, path: &str, value: &str) -> Vec<u8> {
+fn v2_request(id: u8, method: &str, path: &str, value: &str) -> Vec<u8> {
+    // Protobuf by hand: ID, method, path and value, then the other fields as zeros.
     let mut data = vec![0x08, id];
     for (tag, text) in [(0x12, method), (0x1a, path), (0x22, value)] {
         data.extend([tag, text.len() as u8]);
@@ -388,9 +407,9 @@ fn old_request(id: u8, method: &str, path: &str, value: &str) -> Vec<u8> {
     data
 }
 
-/// The log of a cluster that was founded by etcd 3.5 may begin with these.
+/// The log of a cluster that was bootstrapped by etcd 3.5 may begin with these.
 #[test]
-fn members_and_version_of_an_old_log_are_applied_as_by_etcd_3_6() {
+fn v2_requests_set_members_and_version() {
     let attributes = r#"{"name":"one","clientURLs":["http://c"]}"#;
     let mut log = Log::default();
     for change in members::bootstrap_changes(&[member(1), member(0x1a)]) {
@@ -402,10 +421,10 @@ fn members_and_version_of_an_old_log_are_applied_as_by_etcd_3_6() {
     ] {
         log.add(
             EntryType::EntryNormal,
-            old_request(id, "PUT", path, attributes),
+            v2_request(id, "PUT", path, attributes),
         );
     }
-    let version = old_request(9, "PUT", "/0/version", "3.5.0");
+    let version = v2_request(9, "PUT", "/0/version", "3.5.0");
     log.add(EntryType::EntryNormal, version);
     let mut machine = open(&Arc::new(MemEngine::default()));
     let replies = run(&mut machine, &log);
@@ -420,7 +439,7 @@ fn members_and_version_of_an_old_log_are_applied_as_by_etcd_3_6() {
 }
 
 #[test]
-fn transactions_are_applied_as_deep_as_an_etcd_commits_them() {
+fn deeply_nested_transaction_is_applied() {
     use proto::etcdserverpb::{RequestOp, request_op::Request};
     let mut txn = TxnRequest::default();
     for _ in 1..128 {

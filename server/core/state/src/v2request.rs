@@ -83,12 +83,12 @@ pub fn translate(data: Bytes) -> Option<InternalRaftRequest> {
         return Some(request);
     }
     let id = old.path.strip_prefix(MEMBER.0)?.strip_suffix(MEMBER.1)?;
-    let named: MemberAttributes = serde_json::from_str(&old.value).ok()?;
+    let attributes: MemberAttributes = serde_json::from_str(&old.value).ok()?;
     request.cluster_member_attr_set = Some(ClusterMemberAttrSetRequest {
         member_id: u64::from_str_radix(id, 16).ok()?,
         member_attributes: Some(Attributes {
-            name: named.name,
-            client_urls: named.client_urls.unwrap_or_default(),
+            name: attributes.name,
+            client_urls: attributes.client_urls.unwrap_or_default(),
         }),
     });
     Some(request)

@@ -42,21 +42,23 @@ pub fn v2_store<S>(published: &Published<S>) -> Vec<u8> {
     v2_store_of(&published.members, published.cluster_version)
 }
 
-fn v2_store_of(all: &Members, cluster_version: Option<Version>) -> Vec<u8> {
+fn v2_store_of(cluster_members: &Members, cluster_version: Option<Version>) -> Vec<u8> {
     let mut tree = Tree { index: 0 };
     let mut members = Map::new();
     let first = tree.index + 1;
-    for member in all.iter() {
+    for member in cluster_members.iter() {
         let id = ids::to_text(member.id);
         members.insert(id.clone(), tree.member(&id, member));
     }
+
     let mut cluster = Map::new();
     if !members.is_empty() {
         cluster.insert("members".into(), folder("/0/members", first, members));
     }
+
     let mut removed = Map::new();
     let first = tree.index + 1;
-    for id in all.removed() {
+    for id in cluster_members.removed() {
         let id = ids::to_text(id);
         let path = format!("/0/removed_members/{id}");
         removed.insert(id, tree.file(&path, ""));
@@ -65,10 +67,12 @@ fn v2_store_of(all: &Members, cluster_version: Option<Version>) -> Vec<u8> {
         let removed = folder("/0/removed_members", first, removed);
         cluster.insert("removed_members".into(), removed);
     }
+
     if let Some(version) = cluster_version {
         let version = tree.file("/0/version", &version.to_string());
         cluster.insert("version".into(), version);
     }
+
     let mut root = Map::new();
     root.insert("0".into(), folder("/0", 0, cluster));
     root.insert("1".into(), folder("/1", 0, Map::new()));
@@ -100,7 +104,7 @@ pub fn raft_snapshot<S>(published: &Published<S>) -> raftpb::Snapshot {
 }
 
 /// The same for a new cluster that starts from another cluster's state.
-pub fn founding_snapshot(members: &Members, applied: Applied) -> raftpb::Snapshot {
+pub fn bootstrap_snapshot(members: &Members, applied: Applied) -> raftpb::Snapshot {
     snapshot_of(members, None, applied)
 }
 
@@ -136,8 +140,8 @@ struct Node {
 
 impl Node {
     fn find(&self, path: &[&str]) -> Option<&Self> {
-        let mut names = path.iter();
-        names.try_fold(self, |node, name| node.children.as_ref()?.get(*name))
+        path.iter()
+            .try_fold(self, |node, name| node.children.as_ref()?.get(*name))
     }
 
     fn first_leaf(&self) -> &Self {
@@ -172,14 +176,18 @@ pub(crate) fn read(
             .map_err(|error| format!("its v2 store is invalid: {error}"))?,
     };
 
-    let removed = root.find(&["0", "removed_members"]);
-    let removed = removed.iter().flat_map(|node| &node.children).flatten();
-    let removed = removed.map(|(id, _)| id.clone().into());
+    let removed = root
+        .find(&["0", "removed_members"])
+        .into_iter()
+        .flat_map(|node| &node.children)
+        .flatten()
+        .map(|(id, _)| id.clone().into());
     let mut members = Members::load(std::iter::empty(), removed)?;
     for &id in raft.voters.iter().chain(&raft.learners) {
         let node = root.find(&["0", "members", &ids::to_text(id), "raftAttributes"]);
-        let urls = node.and_then(|node| serde_json::from_str::<StoredUrls>(&node.value).ok());
-        let urls = urls.ok_or_else(|| format!("its v2 store lacks member {id:x}"))?;
+        let urls = node
+            .and_then(|node| serde_json::from_str::<StoredUrls>(&node.value).ok())
+            .ok_or_else(|| format!("its v2 store lacks member {id:x}"))?;
         members.apply(&MemberChange::Add(Member {
             id,
             peer_urls: urls.peer_urls,

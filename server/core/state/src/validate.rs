@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_transaction_nested_too_deep_is_refused() {
+    fn too_deep_transaction_is_refused() {
         let nested = |levels: usize| {
             let mut txn = TxnRequest::default();
             for _ in 1..levels {
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forwarded_proposal_must_be_one_that_every_member_can_apply() {
+    fn inapplicable_forwarded_proposal_is_refused() {
         let check = |kind: MessageType, entry: EntryType, data: Vec<u8>, admitted: bool| {
             let message = Message {
                 r#type: Some(kind as i32),
@@ -168,24 +168,28 @@ mod tests {
             let found = admit_message(&message);
             assert_eq!(found.is_ok(), admitted, "{message:?}: {found:?}");
         };
+
         let header = Some(proto::etcdserverpb::RequestHeader {
             id: 1,
             ..Default::default()
         });
-        let request = |spoil: fn(&mut InternalRaftRequest)| {
+        let request = |modify: fn(&mut InternalRaftRequest)| {
             let mut request = InternalRaftRequest {
                 header: header.clone(),
                 put: Some(Default::default()),
                 ..Default::default()
             };
-            spoil(&mut request);
+            modify(&mut request);
             request.encode_to_vec()
         };
-        let (normal, change) = (EntryType::EntryNormal, EntryType::EntryConfChange);
+
+        let normal = EntryType::EntryNormal;
+        let change = EntryType::EntryConfChange;
         let prop = MessageType::MsgProp;
         check(prop, normal, request(|_| {}), true);
         check(prop, normal, request(|r| r.header = None), false);
         check(prop, normal, request(|r| r.put = None), false);
+
         let auth = |r: &mut InternalRaftRequest| {
             r.put = None;
             r.auth_enable = Some(Default::default());
@@ -208,16 +212,16 @@ mod tests {
     }
 
     #[test]
-    fn a_conf_change_that_etcd_would_panic_on_is_refused() {
+    fn malformed_conf_change_is_refused() {
         let member = members::Member {
             id: 3,
             ..Default::default()
         };
         let good = members::add(9, &member);
         assert_eq!(admit_conf_change(&good), Ok(()));
-        let check = |spoil: fn(&mut ConfChange)| {
+        let check = |modify: fn(&mut ConfChange)| {
             let mut change = good.clone();
-            spoil(&mut change);
+            modify(&mut change);
             assert!(admit_conf_change(&change).is_err(), "{change:?}");
         };
         check(|change| change.id = None);

@@ -49,8 +49,8 @@ impl Version {
 
     /// Reads a release as people write it: "3.6" or "3.6.0".
     pub fn of_release(text: &str) -> Option<Self> {
-        let whole = text.parse().or_else(|_| format!("{text}.0").parse());
-        whole.ok().map(Self::release)
+        let version = text.parse().or_else(|_| format!("{text}.0").parse());
+        version.ok().map(Self::release)
     }
 
     /// "3.7", as `/version` and metrics show a cluster's.
@@ -71,8 +71,12 @@ impl FromStr for Version {
     /// Parses "3.7.3". A pre-release suffix after a hyphen is ignored.
     fn from_str(text: &str) -> Result<Self, String> {
         let bad = || format!("{text:?} is no version such as 3.7.0");
-        let numbers = text.split(['-', '+']).next().unwrap_or_default();
-        let mut numbers = numbers.split('.').map(str::parse);
+        let mut numbers = text
+            .split(['-', '+'])
+            .next()
+            .unwrap_or_default()
+            .split('.')
+            .map(str::parse);
         let mut next = || numbers.next().and_then(Result::ok).ok_or_else(bad);
         let version = Self::new(next()?, next()?, next()?);
         match numbers.next() {
@@ -97,13 +101,13 @@ pub fn next_cluster_version(
     };
     if downgrade.enabled {
         let target = downgrade.target();
-        let may = target.is_some()
+        let is_allowed = target.is_some()
             && current.previous_minor() == target
             && oldest.previous_minor() == target;
-        return if may { target } else { None };
+        return if is_allowed { target } else { None };
     }
-    let higher = current.major == oldest.major && current < oldest;
-    higher.then_some(oldest)
+    let is_higher = current.major == oldest.major && current < oldest;
+    is_higher.then_some(oldest)
 }
 
 /// The cluster's downgrade job, in etcd's JSON.
@@ -139,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_read_and_written() {
+    fn versions_parse_and_print() {
         let check = |text: &str, expected: Option<Version>| {
             assert_eq!(text.parse::<Version>().ok(), expected, "{text}");
         };
@@ -153,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_goes_by_its_oldest_member() {
+    fn cluster_version_follows_oldest_member() {
         let (new, old) = (Version::new(3, 7, 3), Version::new(3, 6, 9));
         let none = Downgrade::default();
         let release = |minor| Some(Version::new(3, minor, 0));
@@ -172,13 +176,14 @@ mod tests {
     }
 
     #[test]
-    fn a_downgrade_lowers_the_cluster_version_by_one_release() {
+    fn downgrade_lowers_version_by_one_release() {
         let to = |target: &str| Downgrade {
             target_version: target.to_owned(),
             enabled: true,
         };
         let release = |minor| Some(Version::new(3, minor, 0));
         let (new, old) = (Some(Version::new(3, 7, 3)), Some(Version::new(3, 6, 9)));
+
         assert_eq!(
             next_cluster_version(release(7), [new, new], &to("3.6.0")),
             release(6)
@@ -197,10 +202,12 @@ mod tests {
             next_cluster_version(release(7), [new], &to("nothing")),
             None
         );
+
         assert!(!to("3.6.0").is_done([new, old]));
         assert!(!to("3.6.0").is_done([old, None]));
         assert!(to("3.6.0").is_done([old, old]));
         assert!(!Downgrade::default().is_done([old]));
+
         assert_eq!(Version::of_release("3.6"), release(6));
         assert_eq!(Version::of_release("3.6.5"), release(6));
         assert_eq!(Version::of_release("3"), None);

@@ -80,14 +80,14 @@ pub(crate) enum Frame {
 /// Whether a power cut may have left `raw`, which begins right after the length word at `offset`:
 /// one of its sectors never reached the disk and is all zero.
 pub(crate) fn is_torn(raw: &[u8], offset: u64) -> bool {
-    let mut at = offset + WORD;
+    let mut position = offset + WORD;
     let mut rest = raw;
     while !rest.is_empty() {
-        let n = ((SECTOR - at % SECTOR) as usize).min(rest.len());
+        let n = ((SECTOR - position % SECTOR) as usize).min(rest.len());
         if rest[..n].iter().all(|b| *b == 0) {
             return true;
         }
-        at += n as u64;
+        position += n as u64;
         rest = &rest[n..];
     }
     false
@@ -95,7 +95,7 @@ pub(crate) fn is_torn(raw: &[u8], offset: u64) -> bool {
 
 /// The complete record at the start of `raw`, regardless of its length word. It must have its three fields, each once
 /// and in order, as every writer writes them.
-pub(crate) fn whole_prefix(raw: &[u8]) -> Option<walpb::Record> {
+pub(crate) fn parse_complete_record(raw: &[u8]) -> Option<walpb::Record> {
     let mut rest = raw;
     let mut field = |key: u8| {
         rest.first().filter(|found| **found == key)?;
@@ -166,6 +166,7 @@ impl<'a, F: VfsFile> FrameReader<'a, F> {
                 Frame::Short
             });
         };
+
         let word = u64::from_le_bytes(*word);
         if word == 0 {
             // A sector is written atomically: the rest of this sector was written with the word, or after it.
@@ -178,11 +179,15 @@ impl<'a, F: VfsFile> FrameReader<'a, F> {
                 Frame::BadWord(0)
             });
         }
-        let (len, top) = (word & ((1 << 56) - 1), word >> 56);
+
+        let len = word & ((1 << 56) - 1);
+        let top = word >> 56;
         let pad = top & 0x7;
         if (top != 0 && top & 0xf8 != 0x80) || len > MAX_RECORD {
             return Ok(Frame::BadWord(word));
         }
+
+        // The whole frame must lie within the file.
         let end = self.offset + WORD + len + pad;
         if end > self.file_len {
             return Ok(Frame::Short);
@@ -191,6 +196,7 @@ impl<'a, F: VfsFile> FrameReader<'a, F> {
         if (self.buffer.len() as u64) < WORD + len + pad {
             return Ok(Frame::Short);
         }
+
         let raw = self
             .buffer
             .slice(WORD as usize..(WORD + len + pad) as usize);
@@ -244,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_has_etcds_bytes() {
+    fn frame_has_etcds_bytes() {
         // A CRC record of an empty chain is what every log begins with: 4 bytes and 4 of padding.
         let mut out = Vec::new();
         assert_eq!(encode(&mut out, 0, CRC, None), 0);
@@ -257,21 +263,21 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_read_back_until_the_zeros() {
+    fn frames_are_read_until_zeros() {
         let mut out = Vec::new();
         let mut chain = 0;
         for data in [&b""[..], b"a", b"abcdefg", &[b'x'; 3_000_000]] {
             chain = encode(&mut out, chain, ENTRY, Some(data));
             assert_eq!(out.len() % 8, 0);
         }
-        let whole = out.len();
-        out.resize(whole + 64, 0);
+        let length = out.len();
+        out.resize(length + 64, 0);
         let seen = read(&out);
         assert_eq!(seen.len(), 5);
         assert!(seen[1].starts_with("2 a "));
-        assert!(seen[3].ends_with(&whole.to_string()));
+        assert!(seen[3].ends_with(&length.to_string()));
         assert_eq!(seen[4], "End");
-        assert_eq!(read(&out[..whole - 1]).last().unwrap(), "Short");
+        assert_eq!(read(&out[..length - 1]).last().unwrap(), "Short");
         assert_eq!(read(&out[..3]), ["Short"]);
     }
 
@@ -286,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn torn_means_that_a_whole_sector_of_the_record_is_zero() {
+    fn torn_record_has_a_zero_sector() {
         let full = vec![1u8; 2000];
         assert!(!is_torn(&full, 0));
         // Sectors of a record at offset 0 begin 8 bytes into the file: 504, 512, 512, 472.

@@ -18,9 +18,9 @@ impl<F: VfsFile> HeldSegments<F> {
         let unshared = self.0.into_iter().filter_map(Arc::into_inner);
         for Segment { file, .. } in unshared.filter(|segment| segment.file.is_deleted()) {
             let pieces = file.len().unwrap_or_default().div_ceil(PIECE_BYTES);
-            for left in (0..pieces).rev() {
+            for remaining in (0..pieces).rev() {
                 // After an error, closing frees the rest.
-                if file.set_len(left * PIECE_BYTES).is_err() {
+                if file.set_len(remaining * PIECE_BYTES).is_err() {
                     break;
                 }
                 after_piece();

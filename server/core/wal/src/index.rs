@@ -102,15 +102,19 @@ impl<F> Index<F> {
             self.truncate_after(index - 1);
         }
         let needs_checkpoint = replaces
-            || self.checkpoints.last().is_none_or(|c| {
-                !Arc::ptr_eq(&c.segment, &place.segment)
-                    || index - c.index >= CHECKPOINT_ENTRIES
-                    || place.offset - c.offset >= CHECKPOINT_BYTES
+            || self.checkpoints.last().is_none_or(|checkpoint| {
+                !Arc::ptr_eq(&checkpoint.segment, &place.segment)
+                    || index - checkpoint.index >= CHECKPOINT_ENTRIES
+                    || place.offset - checkpoint.offset >= CHECKPOINT_BYTES
             });
         if needs_checkpoint {
             self.checkpoints.push(place);
         }
-        if self.terms.last().is_none_or(|(_, t)| *t != term) {
+        if self
+            .terms
+            .last()
+            .is_none_or(|(_, last_term)| *last_term != term)
+        {
             self.terms.push((index, term));
         }
         self.last = index;
@@ -123,7 +127,9 @@ impl<F> Index<F> {
         }
         self.last = index;
         self.synced = self.synced.min(index);
-        let keep = self.checkpoints.partition_point(|c| c.index <= index);
+        let keep = self
+            .checkpoints
+            .partition_point(|checkpoint| checkpoint.index <= index);
         self.checkpoints.truncate(keep);
         let keep = self.terms.partition_point(|(start, _)| *start <= index);
         self.terms.truncate(keep);
@@ -147,7 +153,9 @@ impl<F> Index<F> {
         }
         self.first = index;
         // Keeps the checkpoint below `index`: that entry may be read from there.
-        let covering = self.checkpoints.partition_point(|c| c.index <= index);
+        let covering = self
+            .checkpoints
+            .partition_point(|checkpoint| checkpoint.index <= index);
         let keep_from = if index > self.last {
             covering
         } else {
@@ -174,11 +182,15 @@ impl<F> Index<F> {
     /// The lowest index from which all entries are within the last `bytes` of a log that ends at `end`, rounded up to a
     /// checkpoint.
     pub(crate) fn first_within_bytes(&self, end: u64, bytes: u64) -> u64 {
-        let fits = |c: &Checkpoint<F>| end - (c.segment.begin + c.offset) <= bytes;
-        let at = self.checkpoints.partition_point(|c| !fits(c));
+        let fits = |checkpoint: &Checkpoint<F>| {
+            end - (checkpoint.segment.begin + checkpoint.offset) <= bytes
+        };
+        let position = self
+            .checkpoints
+            .partition_point(|checkpoint| !fits(checkpoint));
         self.checkpoints
-            .get(at)
-            .map_or(self.last + 1, |c| c.index.max(self.first))
+            .get(position)
+            .map_or(self.last + 1, |checkpoint| checkpoint.index.max(self.first))
     }
 
     /// The checkpoint to start from for `index`, and the index at which it ends.
@@ -186,12 +198,14 @@ impl<F> Index<F> {
         if index < self.first || index > self.last {
             return None;
         }
-        let next = self.checkpoints.partition_point(|c| c.index <= index);
+        let next = self
+            .checkpoints
+            .partition_point(|checkpoint| checkpoint.index <= index);
         let from = self.checkpoints.get(next.checked_sub(1)?)?.clone();
         let end = self
             .checkpoints
             .get(next)
-            .map_or(self.last + 1, |c| c.index);
+            .map_or(self.last + 1, |checkpoint| checkpoint.index);
         Some((from, end))
     }
 }
@@ -222,8 +236,9 @@ mod tests {
     }
 
     #[test]
-    fn terms_and_places_follow_replacement() {
-        let (a, b) = (segment(0), segment(1));
+    fn replacement_updates_terms_and_checkpoints() {
+        let a = segment(0);
+        let b = segment(1);
         let mut index = Index::starting_after(10, 3);
         assert_eq!((index.first(), index.last()), (11, 10));
         assert_eq!(index.term(10), Some(3));
@@ -251,8 +266,9 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_forgotten_from_the_front() {
-        let (a, b) = (segment(0), segment(1));
+    fn drop_before_forgets_oldest_entries() {
+        let a = segment(0);
+        let b = segment(1);
         let mut index = Index::starting_after(10, 3);
         for i in 11..=300 {
             let (segment, offset) = if i < 200 { (&a, i) } else { (&b, i - 200) };

@@ -19,7 +19,7 @@ use crate::{
     Error, HeldSegments, Reader, Vfs, VfsFile,
     frame::{self, encode},
     index::{Checkpoint, Index},
-    segment::{Name, Segment, Source, extend},
+    segment::{Name, Segment, SegmentSource, extend},
 };
 
 /// Length at which a segment is closed and the next one begun, in bytes. etcd's are 64,000,000 long;
@@ -146,7 +146,7 @@ pub struct Wal<V: Vfs> {
     /// The CRC of everything before `offset`.
     pub(crate) chain: u32,
     pub(crate) index: Arc<RwLock<Index<V::File>>>,
-    pub(crate) source: Source<V>,
+    pub(crate) source: SegmentSource<V>,
     /// Set while a write is under way, so that it stays set when the write fails.
     pub(crate) poisoned: bool,
     /// Bytes of frames appended since it was opened.
@@ -171,14 +171,15 @@ impl<V: Vfs> Wal<V> {
         if names.iter().any(|name| Name::parse(name).is_some()) {
             return Err(Error::Exists(dir.to_owned()));
         }
+
         // Appends to the whole name: two logs side by side may differ only in what looks like an extension.
-        let mut draft = dir.as_os_str().to_owned();
-        draft.push(".tmp");
-        let draft = PathBuf::from(draft);
-        clear(&*vfs, &draft)?;
-        vfs.create_dir(&draft)
-            .map_err(Error::io("create", &draft))?;
-        let prepared = Source::inline().next(&*vfs, &draft, options.segment_bytes)?;
+        let mut temp_dir = dir.as_os_str().to_owned();
+        temp_dir.push(".tmp");
+        let temp_dir = PathBuf::from(temp_dir);
+        remove_temp_dir(&*vfs, &temp_dir)?;
+        vfs.create_dir(&temp_dir)
+            .map_err(Error::io("create", &temp_dir))?;
+        let prepared = SegmentSource::inline().next(&*vfs, &temp_dir, options.segment_bytes)?;
         let name = Name { seq: 0, index: 0 };
 
         let mut head = Vec::new();
@@ -186,15 +187,17 @@ impl<V: Vfs> Wal<V> {
         let chain = encode(&mut head, chain, frame::METADATA, Some(&metadata.encode()));
         let mark = mark_record(SnapshotMark::default(), None);
         let chain = encode(&mut head, chain, frame::SNAPSHOT, Some(&mark));
-        let mut segment = prepared.begin(&*vfs, &draft, name, 0, &head)?;
+        let mut segment = prepared.begin(&*vfs, &temp_dir, name, 0, &head)?;
 
         failpoint::WAL_BEFORE_CREATE_RENAME.hit();
-        let renamed = vfs.rename(&draft, dir);
+        let renamed = vfs.rename(&temp_dir, dir);
         failpoint::WAL_AFTER_CREATE_RENAME.hit();
         let parent = dir.parent().unwrap_or(dir);
-        let synced = renamed.and_then(|()| vfs.sync_dir(parent));
-        synced.map_err(Error::io("put in place", dir))?;
+        renamed
+            .and_then(|()| vfs.sync_dir(parent))
+            .map_err(Error::io("put in place", dir))?;
         segment.path = name.path(dir);
+
         Ok(Self {
             source: source(&vfs, dir, options)?,
             vfs,
@@ -274,19 +277,22 @@ impl<V: Vfs> Wal<V> {
         sync: bool,
     ) -> Result<(), Error> {
         self.check_order(entries)?;
+
         // Growing in steps would copy the frames again.
         let bytes = data_bytes(entries) + (entries.len() + 1) * FRAME_BYTES;
         let mut frames = Vec::with_capacity(bytes + PAGE_BYTES as usize);
-        let mut places = Vec::with_capacity(entries.len());
-        let (mut chain, mut record) = (self.chain, Vec::new());
+        let mut positions = Vec::with_capacity(entries.len());
+        let mut chain = self.chain;
+        let mut record = Vec::new();
         for entry in entries {
             let offset = self.offset + frames.len() as u64;
-            places.push((entry, offset, chain));
+            positions.push((entry, offset, chain));
             record.clear();
             // A vector always has room.
             let _ = entry.encode(&mut record);
             chain = encode(&mut frames, chain, frame::ENTRY, Some(&record));
         }
+
         let hard_state = hard_state.map(|state| with_commit_at_least(*state, self.commit()));
         if let Some(state) = &hard_state {
             chain = encode(
@@ -296,10 +302,11 @@ impl<V: Vfs> Wal<V> {
                 Some(&state.encode_to_vec()),
             );
         }
+
         self.write(frames, chain, sync)?;
         {
             let mut index = self.index.write();
-            for (entry, offset, chain) in places {
+            for (entry, offset, chain) in positions {
                 let place = Checkpoint {
                     index: entry.index.unwrap_or_default(),
                     segment: Arc::clone(&self.segment),
@@ -312,12 +319,14 @@ impl<V: Vfs> Wal<V> {
                 index.note_synced();
             }
         }
+
         if let Some(state) = hard_state {
             self.hard_state = state;
         }
+
         // Under load, the log cuts early from a segment that was only allocated: syncs are faster in a filled one.
-        let is_better = !self.is_filled && self.source.is_filled();
-        if self.offset >= self.options.segment_bytes || is_better {
+        let has_filled_successor = !self.is_filled && self.source.is_filled();
+        if self.offset >= self.options.segment_bytes || has_filled_successor {
             self.cut()?;
         }
         Ok(())
@@ -334,7 +343,8 @@ impl<V: Vfs> Wal<V> {
         mark: SnapshotMark,
         conf_state: ConfState,
     ) -> Result<(), Error> {
-        let (oldest, last) = (self.first_index(), self.last_index());
+        let oldest = self.first_index();
+        let last = self.last_index();
         match self.index.read().term(mark.index) {
             Some(term) if term == mark.term => {}
             Some(term) => {
@@ -350,6 +360,7 @@ impl<V: Vfs> Wal<V> {
                 )));
             }
         }
+
         let mut frames = Vec::new();
         let mut chain = self.chain;
         let state = with_commit_at_least(self.hard_state, mark.index);
@@ -357,6 +368,7 @@ impl<V: Vfs> Wal<V> {
             let data = state.encode_to_vec();
             chain = encode(&mut frames, chain, frame::STATE, Some(&data));
         }
+
         failpoint::RAFT_BEFORE_WAL_SAVE_SNAPSHOT.hit();
         let data = mark_record(mark, Some(conf_state));
         let chain = encode(&mut frames, chain, frame::SNAPSHOT, Some(&data));
@@ -383,8 +395,9 @@ impl<V: Vfs> Wal<V> {
             return Ok(ReleasedSegments::default());
         }
         let oldest = self.closed.get(count).unwrap_or(&self.segment);
-        let (first, begin) = (oldest.name.index, oldest.begin);
-        let before = self.closed.front().map_or(begin, |segment| segment.begin);
+        let first = oldest.name.index;
+        let begin = oldest.begin;
+        let old_begin = self.closed.front().map_or(begin, |segment| segment.begin);
         self.index.write().drop_before(first);
 
         self.poisoned = true;
@@ -394,13 +407,14 @@ impl<V: Vfs> Wal<V> {
             failpoint::WAL_BEFORE_REMOVE_SEGMENT.hit();
             let removed = self.vfs.remove(&segment.path);
             failpoint::WAL_AFTER_REMOVE_SEGMENT.hit();
-            let synced = removed.and_then(|()| self.vfs.sync_dir(&self.dir));
-            synced.map_err(Error::io("remove", &segment.path))?;
+            removed
+                .and_then(|()| self.vfs.sync_dir(&self.dir))
+                .map_err(Error::io("remove", &segment.path))?;
         }
         self.poisoned = false;
         Ok(ReleasedSegments {
             segments: count,
-            bytes: begin - before,
+            bytes: begin - old_begin,
             more: count < droppable,
         })
     }
@@ -449,9 +463,9 @@ impl<V: Vfs> Wal<V> {
         conf_state: ConfState,
         hard_state: &HardState,
     ) -> Result<(), Error> {
-        let held = self.index.read().term(mark.index) == Some(mark.term);
+        let is_in_log = self.index.read().term(mark.index) == Some(mark.term);
         let commit = self.commit();
-        if held || mark.index <= commit {
+        if is_in_log || mark.index <= commit {
             return Err(Error::Refused(format!(
                 "a snapshot at {} in place of a log that is committed up to {commit} and ends at {}",
                 mark.index,
@@ -487,17 +501,18 @@ impl<V: Vfs> Wal<V> {
             return Ok(());
         };
         let first = first.index.unwrap_or_default();
-        let (oldest, last) = (self.first_index(), self.last_index());
+        let oldest = self.first_index();
+        let last = self.last_index();
         let oldest = oldest.max(self.anchor.index + 1);
         if first < oldest || first > last + 1 {
             let text = format!("entry {first} does not continue a log of {oldest} to {last}");
             return Err(Error::Refused(text));
         }
-        for (entry, wanted) in entries.iter().zip(first..) {
+        for (entry, expected) in entries.iter().zip(first..) {
             let found = entry.index.unwrap_or_default();
-            if found != wanted {
+            if found != expected {
                 return Err(Error::Refused(format!(
-                    "entry {found} where {wanted} belongs"
+                    "entry {found} where {expected} belongs"
                 )));
             }
         }
@@ -508,6 +523,7 @@ impl<V: Vfs> Wal<V> {
         if std::mem::replace(&mut self.poisoned, true) {
             return Err(Error::Poisoned);
         }
+
         let Segment { file, path, .. } = &*self.segment;
         let bytes = frames.len() as u64;
         let end = self.offset + bytes;
@@ -517,19 +533,22 @@ impl<V: Vfs> Wal<V> {
             extend(file, end).map_err(Error::io("extend", path))?;
             self.length = end;
         }
+
         // Before the system writes a part of a page that has left its cache, it reads the page, and the append would wait
         // for the disk twice. So a new page is written whole. Its rest was zeros already.
         if end > self.offset.next_multiple_of(PAGE_BYTES) {
             let page_end = end.next_multiple_of(PAGE_BYTES).min(self.length);
             frames.resize((page_end - self.offset) as usize, 0);
         }
-        let written = file.write_at(&frames, self.offset);
-        written.map_err(Error::io("write", path))?;
+
+        file.write_at(&frames, self.offset)
+            .map_err(Error::io("write", path))?;
         if sync {
             failpoint::WAL_BEFORE_SYNC.hit();
             file.sync_data().map_err(Error::io("sync", path))?;
             failpoint::WAL_AFTER_SYNC.hit();
         }
+
         self.offset = end;
         self.appended += bytes;
         self.source.count_appended(bytes);
@@ -552,8 +571,9 @@ impl<V: Vfs> Wal<V> {
         let old = &self.segment;
         failpoint::WAL_BEFORE_CLOSE_SEGMENT.hit();
         let closed = old.file.set_len(self.offset);
-        let synced = closed.and_then(|()| old.file.sync_data());
-        synced.map_err(Error::io("close", &old.path))?;
+        closed
+            .and_then(|()| old.file.sync_data())
+            .map_err(Error::io("close", &old.path))?;
         failpoint::WAL_AFTER_CLOSE_SEGMENT.hit();
 
         let next = self
@@ -564,6 +584,7 @@ impl<V: Vfs> Wal<V> {
             seq: old.name.seq + 1,
             index,
         };
+
         let mut head = Vec::new();
         let chain = encode(&mut head, self.chain, frame::CRC, None);
         let metadata = self.metadata.encode();
@@ -575,6 +596,7 @@ impl<V: Vfs> Wal<V> {
         if let Some(mark) = mark {
             chain = encode(&mut head, chain, frame::SNAPSHOT, Some(mark));
         }
+
         let begin = self.end_offset();
         let next = Arc::new(next.begin(&*self.vfs, &self.dir, name, begin, &head)?);
         failpoint::WAL_AFTER_CUT.hit();
@@ -606,22 +628,23 @@ pub(crate) fn source<V: Vfs>(
     vfs: &Arc<V>,
     dir: &Path,
     options: Options,
-) -> Result<Source<V>, Error> {
+) -> Result<SegmentSource<V>, Error> {
     if options.prepare_ahead {
-        Source::in_background(vfs, dir, options.segment_bytes)
+        SegmentSource::in_background(vfs, dir, options.segment_bytes)
     } else {
-        Ok(Source::inline())
+        Ok(SegmentSource::inline())
     }
 }
 
 /// Removes what a crash left of an earlier creation.
-fn clear<V: Vfs>(vfs: &V, draft: &Path) -> Result<(), Error> {
-    let Ok(names) = vfs.list(draft) else {
+fn remove_temp_dir<V: Vfs>(vfs: &V, temp_dir: &Path) -> Result<(), Error> {
+    let Ok(names) = vfs.list(temp_dir) else {
         return Ok(());
     };
     for name in names {
-        let path = draft.join(name);
+        let path = temp_dir.join(name);
         vfs.remove(&path).map_err(Error::io("remove", &path))?;
     }
-    vfs.remove_dir(draft).map_err(Error::io("remove", draft))
+    vfs.remove_dir(temp_dir)
+        .map_err(Error::io("remove", temp_dir))
 }

@@ -28,13 +28,13 @@ struct Content {
 
 impl Content {
     /// A length that it had, or one on the way to the next longer one.
-    fn length_after_cut(&self, dice: &mut Dice) -> usize {
+    fn length_after_power_cut(&self, rng: &mut Rng) -> usize {
         let newest = self.data.len();
-        let at = dice.below(self.lengths.len() as u64 + 1) as usize;
-        let length = self.lengths.get(at).copied().unwrap_or(newest);
-        let next = self.lengths.get(at + 1).copied().unwrap_or(newest);
+        let index = rng.below(self.lengths.len() as u64 + 1) as usize;
+        let length = self.lengths.get(index).copied().unwrap_or(newest);
+        let next = self.lengths.get(index + 1).copied().unwrap_or(newest);
         let sectors = next.saturating_sub(length) as u64 / SECTOR;
-        length + (dice.below(sectors + 1) * SECTOR) as usize
+        length + (rng.below(sectors + 1) * SECTOR) as usize
     }
 
     fn resize(&mut self, len: usize) {
@@ -65,7 +65,7 @@ struct Tree {
 /// How many more mutating calls succeed, and by how many bytes files may still grow. `u64::MAX` means no limit.
 struct Budget {
     calls: AtomicU64,
-    room: AtomicU64,
+    free_bytes: AtomicU64,
 }
 
 impl Budget {
@@ -74,14 +74,19 @@ impl Budget {
     }
 
     fn grow(&self, bytes: u64) -> io::Result<()> {
-        Self::take(&self.room, bytes).map_err(|()| io::ErrorKind::StorageFull.into())
+        Self::take(&self.free_bytes, bytes).map_err(|()| io::ErrorKind::StorageFull.into())
     }
 
-    fn take(from: &AtomicU64, much: u64) -> Result<(), ()> {
-        let taken = from.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| match left {
-            u64::MAX => Some(u64::MAX),
-            left => left.checked_sub(much),
-        });
+    fn take(from: &AtomicU64, amount: u64) -> Result<(), ()> {
+        let taken =
+            from.fetch_update(
+                Ordering::SeqCst,
+                Ordering::SeqCst,
+                |remaining| match remaining {
+                    u64::MAX => Some(u64::MAX),
+                    remaining => remaining.checked_sub(amount),
+                },
+            );
         taken.map(drop).map_err(drop)
     }
 }
@@ -99,17 +104,17 @@ impl Default for MemVfs {
             tree: Arc::default(),
             budget: Arc::new(Budget {
                 calls: AtomicU64::new(u64::MAX),
-                room: AtomicU64::new(u64::MAX),
+                free_bytes: AtomicU64::new(u64::MAX),
             }),
         }
     }
 }
 
 /// splitmix64: enough to choose what a cut takes, and what a test does.
-pub(crate) struct Dice(pub u64);
+pub(crate) struct Rng(pub u64);
 
-impl Dice {
-    pub(crate) fn roll(&mut self) -> u64 {
+impl Rng {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -119,7 +124,7 @@ impl Dice {
 
     /// A number from 0 to `limit` - 1.
     pub(crate) fn below(&mut self, limit: u64) -> u64 {
-        self.roll() % limit
+        self.next_u64() % limit
     }
 }
 
@@ -172,24 +177,24 @@ impl MemVfs {
 
     /// Files may grow by `bytes` in all from now on; then the disk is full. `u64::MAX` is no limit.
     pub fn fill_after(&self, bytes: u64) {
-        self.budget.room.store(bytes, Ordering::SeqCst);
+        self.budget.free_bytes.store(bytes, Ordering::SeqCst);
     }
 
     /// The file system after a power cut now. Files that are open in `self` keep working there, and never affect the
     /// new file system.
     pub fn crash(&self, seed: u64) -> MemVfs {
-        let mut dice = Dice(seed);
+        let mut rng = Rng(seed);
         let tree = self.tree.lock();
         let mut names = tree.durable.clone();
-        let kept = dice.below(tree.pending.len() as u64 + 1);
+        let kept = rng.below(tree.pending.len() as u64 + 1);
         for op in tree.pending.iter().take(kept as usize) {
             apply(&mut names, op);
         }
         // Of 8 sectors the cut keeps `odds`, so that some seeds lose all and some nothing.
-        let odds = dice.below(9);
+        let odds = rng.below(9);
         let names: Names = names
             .iter()
-            .map(|(path, node)| (path.clone(), node.after_cut(&mut dice, odds)))
+            .map(|(path, node)| (path.clone(), node.after_power_cut(&mut rng, odds)))
             .collect();
         let after = MemVfs::new();
         *after.tree.lock() = Tree {
@@ -227,14 +232,14 @@ impl MemVfs {
 }
 
 impl Node {
-    fn after_cut(&self, dice: &mut Dice, odds: u64) -> Arc<Node> {
+    fn after_power_cut(&self, rng: &mut Rng, odds: u64) -> Arc<Node> {
         let content = self.0.lock();
         let mut data = content.durable.clone();
-        if !content.lengths.is_empty() && dice.below(8) < odds {
-            data.resize(content.length_after_cut(dice), 0);
+        if !content.lengths.is_empty() && rng.below(8) < odds {
+            data.resize(content.length_after_power_cut(rng), 0);
         }
         for sector in &content.dirty {
-            if dice.below(8) >= odds {
+            if rng.below(8) >= odds {
                 continue;
             }
             let from = (sector * SECTOR) as usize;
@@ -320,12 +325,11 @@ impl Vfs for MemVfs {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.budget.spend()?;
         let mut tree = self.tree.lock();
-        let (now, later) = std::mem::take(&mut tree.pending)
+        let (durable_ops, other_ops): (Vec<NameOp>, _) = std::mem::take(&mut tree.pending)
             .into_iter()
             .partition(|op| op.affects_folder(dir));
-        tree.pending = later;
-        let now: Vec<NameOp> = now;
-        for op in &now {
+        tree.pending = other_ops;
+        for op in &durable_ops {
             apply(&mut tree.durable, op);
         }
         Ok(())
@@ -350,7 +354,7 @@ impl Vfs for MemVfs {
     }
 
     fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
-        Ok(self.budget.room.load(Ordering::SeqCst))
+        Ok(self.budget.free_bytes.load(Ordering::SeqCst))
     }
 }
 
@@ -414,7 +418,8 @@ impl VfsFile for MemFile {
         self.budget.grow(len.saturating_sub(old))?;
         content.resize(len as usize);
         // What a cut-off part held before must not come back when the file grows again.
-        let (from, to) = (old.min(len), old.max(len));
+        let from = old.min(len);
+        let to = old.max(len);
         content.dirty.extend(from / SECTOR..to.div_ceil(SECTOR));
         Ok(())
     }
@@ -436,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_keeps_what_was_synced_and_some_of_the_rest() {
+    fn power_cut_keeps_synced_and_some_unsynced() {
         let vfs = MemVfs::new();
         vfs.create_dir(Path::new("/d")).unwrap();
         let file = vfs.create(Path::new("/d/a")).unwrap();
@@ -448,7 +453,8 @@ mod tests {
         let mut seen = BTreeSet::new();
         for seed in 0..200 {
             let after = vfs.crash(seed);
-            let (a, b) = (read(&after, "/d/a"), read(&after, "/d/b"));
+            let a = read(&after, "/d/a");
+            let b = read(&after, "/d/b");
             assert!(a.is_some() != b.is_some());
             let data = a.clone().or(b).unwrap();
             assert_eq!(data.len(), 1024);
@@ -458,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn names_without_a_sync_may_vanish() {
+    fn unsynced_names_may_vanish() {
         let vfs = MemVfs::new();
         vfs.create_dir(Path::new("/d")).unwrap();
         let file = vfs.create(Path::new("/d/a")).unwrap();
@@ -470,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_takes_what_needs_no_room() {
+    fn full_disk_allows_overwrites() {
         let vfs = MemVfs::new();
         let file = vfs.create(Path::new("/a")).unwrap();
         vfs.fill_after(4);
@@ -484,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_fails_stays_failed() {
+    fn failed_disk_stays_failed() {
         let vfs = MemVfs::new();
         let file = vfs.create(Path::new("/a")).unwrap();
         vfs.fail_after(1);

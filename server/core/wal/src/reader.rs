@@ -53,24 +53,26 @@ impl<V: Vfs> Reader<V> {
     /// [`Error::Unavailable`] above the log's end; [`Error::Corrupt`] when the disk returns different data than was
     /// written.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<Entry>, Error> {
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         let mut bytes = 0;
         let mut next = from;
         while next < to {
             // Holding the segment keeps its file, also when its name is removed.
-            let (place, end) = {
+            let (checkpoint, end) = {
                 let index = self.index.read();
                 if next < index.first() {
-                    return Ok(found);
+                    return Ok(entries);
                 }
                 index.locate(next).ok_or_else(|| Error::Unavailable {
                     last_index: index.last(),
                 })?
             };
-            let path = &place.segment.path;
-            let failed = |cause| Error::io("read", path)(cause);
-            let mut frames = FrameReader::new(&place.segment.file, place.offset).map_err(failed)?;
-            let mut chain = place.chain;
+
+            let path = &checkpoint.segment.path;
+            let read_error = |cause| Error::io("read", path)(cause);
+            let mut frames = FrameReader::new(&checkpoint.segment.file, checkpoint.offset)
+                .map_err(read_error)?;
+            let mut chain = checkpoint.chain;
             while next < end.min(to) {
                 let offset = frames.offset();
                 let damaged = |problem: &str| Error::Corrupt {
@@ -78,9 +80,10 @@ impl<V: Vfs> Reader<V> {
                     offset,
                     problem: problem.to_owned(),
                 };
-                let Frame::Record { record, .. } = frames.next().map_err(failed)? else {
+                let Frame::Record { record, .. } = frames.next().map_err(read_error)? else {
                     return Err(damaged("an entry is missing"));
                 };
+
                 let data = record.data.unwrap_or_default();
                 chain = crc32c::crc32c_append(chain, &data);
                 if record.crc != Some(chain) {
@@ -89,21 +92,23 @@ impl<V: Vfs> Reader<V> {
                 if record.r#type != Some(frame::ENTRY) {
                     continue;
                 }
+
                 let size = data.len();
                 let entry = decode(data).map_err(|problem| damaged(&problem))?;
                 if entry.index != Some(next) {
                     // The checkpoint lies before the entry that was asked for.
                     continue;
                 }
-                if !found.is_empty() && bytes + size > max_bytes {
-                    return Ok(found);
+
+                if !entries.is_empty() && bytes + size > max_bytes {
+                    return Ok(entries);
                 }
                 bytes += size;
                 next += 1;
-                found.push(entry);
+                entries.push(entry);
             }
         }
-        Ok(found)
+        Ok(entries)
     }
 }
 

@@ -103,15 +103,17 @@ impl<V: Vfs> Wal<V> {
         let Some(segment) = closed.pop_back() else {
             return Err(Error::NotFound(dir.to_owned()));
         };
+
         let repair = if scan.torn {
             Some(copy_torn_segment(&*vfs, dir, &segment, scan.offset)?)
         } else {
             None
         };
+
         // Zeroes everything after the last record before anything is appended: a stale byte there would be mistaken for
         // a record after the next crash.
-        let cleared = clear_end(&segment.file, scan.offset, options.segment_bytes);
-        let length = cleared.map_err(Error::io("clear the end of", &segment.path))?;
+        let length = clear_end(&segment.file, scan.offset, options.segment_bytes)
+            .map_err(Error::io("clear the end of", &segment.path))?;
         // The process that named the segments may have crashed before the names were durable.
         vfs.sync_dir(dir).map_err(Error::io("sync", dir))?;
         // Everything that was read is durable: the last segment was synced just now, and the others when they were
@@ -196,8 +198,9 @@ impl<V: Vfs> Wal<V> {
             return Err(Error::NotFound(dir.to_owned()));
         };
         let file = vfs.open(&path).map_err(Error::io("open", &path))?;
-        let failed = |cause| Error::io("read", &path)(cause);
-        let mut frames = FrameReader::new(&file, 0).map_err(failed)?;
+        let read_error = |cause| Error::io("read", &path)(cause);
+        let mut frames = FrameReader::new(&file, 0).map_err(read_error)?;
+
         let mut chain = None;
         loop {
             let offset = frames.offset();
@@ -206,9 +209,10 @@ impl<V: Vfs> Wal<V> {
                 offset,
                 problem,
             };
+
             let missing =
                 || damaged("the segment does not begin with a metadata record".to_owned());
-            let Frame::Record { record, .. } = frames.next().map_err(failed)? else {
+            let Frame::Record { record, .. } = frames.next().map_err(read_error)? else {
                 return Err(missing());
             };
             chain = Some(chain_after(chain, &record).map_err(damaged)?);
@@ -227,8 +231,12 @@ impl<V: Vfs> Wal<V> {
 
 /// The names of the segments in `dir`, at least one, in order and without a gap.
 fn names<V: Vfs>(vfs: &V, dir: &Path) -> Result<Vec<Name>, Error> {
-    let names = vfs.list(dir).map_err(Error::io("list", dir))?;
-    let mut names: Vec<_> = names.iter().filter_map(|name| Name::parse(name)).collect();
+    let mut names: Vec<_> = vfs
+        .list(dir)
+        .map_err(Error::io("list", dir))?
+        .iter()
+        .filter_map(|name| Name::parse(name))
+        .collect();
     names.sort();
     if names.is_empty() {
         return Err(Error::NotFound(dir.to_owned()));
@@ -270,23 +278,25 @@ fn copy_torn_segment<V: Vfs>(
     copy.push(".broken");
     let copy = PathBuf::from(copy);
     let file = vfs.create(&copy).map_err(Error::io("create", &copy))?;
+
     let mut chunk = vec![0; COPY_CHUNK];
-    let mut at = 0;
+    let mut position = 0;
     loop {
-        let read = segment.file.read_at(&mut chunk, at);
+        let read = segment.file.read_at(&mut chunk, position);
         let n = read.map_err(Error::io("read", &segment.path))?;
         if n == 0 {
             break;
         }
         // Zeros after the log's end need no copy.
         if chunk[..n].iter().any(|byte| *byte != 0) {
-            let written = file.write_at(&chunk[..n], at);
-            written.map_err(Error::io("write", &copy))?;
+            file.write_at(&chunk[..n], position)
+                .map_err(Error::io("write", &copy))?;
         }
-        at += n as u64;
+        position += n as u64;
     }
+
     let synced = file
-        .set_len(at)
+        .set_len(position)
         .and_then(|()| file.sync_data())
         .and_then(|()| vfs.sync_dir(dir));
     synced.map_err(Error::io("sync", &copy))?;
@@ -298,13 +308,13 @@ fn copy_torn_segment<V: Vfs>(
 }
 
 /// A snapshot record, and the sequence number of the segment that holds it.
-struct Record {
+struct SnapshotRecord {
     mark: SnapshotMark,
     conf_state: Option<ConfState>,
     seq: u64,
     /// Whether the entry after the snapshot, and all later ones, were written after this record. etcd writes them
     /// before the hard state that commits the record.
-    followed: bool,
+    is_followed: bool,
 }
 
 /// What the records read so far add up to.
@@ -312,9 +322,9 @@ struct Scan<F> {
     dir: PathBuf,
     at_most: u64,
     /// The newest record to begin at so far.
-    start: Option<Record>,
+    start: Option<SnapshotRecord>,
     /// Records above the commit index so far, which the next state may commit.
-    waiting: Vec<Record>,
+    uncommitted: Vec<SnapshotRecord>,
     metadata: Option<Metadata>,
     hard_state: HardState,
     /// The committed snapshot records.
@@ -324,7 +334,7 @@ struct Scan<F> {
     /// The entries without a gap up to the newest.
     index: Index<F>,
     /// The last gap before them that no record explains.
-    hole: Option<String>,
+    last_gap: Option<String>,
     tail: VecDeque<Entry>,
     tail_bytes: usize,
     /// `None` until the first segment's CRC record.
@@ -340,13 +350,13 @@ impl<F: VfsFile> Scan<F> {
             dir: dir.to_owned(),
             at_most,
             start: None,
-            waiting: Vec::new(),
+            uncommitted: Vec::new(),
             metadata: None,
             hard_state: HardState::default(),
             marks: Vec::new(),
             continues: 0,
             index: Index::from(1),
-            hole: None,
+            last_gap: None,
             tail: VecDeque::new(),
             tail_bytes: 0,
             chain: None,
@@ -367,41 +377,42 @@ impl<F: VfsFile> Scan<F> {
                 file,
                 begin,
             });
-            self.segment(&segment, position == newest)?;
+            self.read_segment(&segment, position == newest)?;
             begin += self.offset;
             segments.push_back(segment);
         }
         Ok(segments)
     }
 
-    fn segment(&mut self, segment: &Arc<Segment<F>>, newest: bool) -> Result<(), Error> {
-        self.end_before(segment.name.index);
-        let failed = |cause| Error::io("read", &segment.path)(cause);
-        let mut frames = FrameReader::new(&segment.file, 0).map_err(failed)?;
+    fn read_segment(&mut self, segment: &Arc<Segment<F>>, is_newest: bool) -> Result<(), Error> {
+        self.truncate_before_segment(segment.name.index);
+        let read_error = |cause| Error::io("read", &segment.path)(cause);
+        let mut frames = FrameReader::new(&segment.file, 0).map_err(read_error)?;
+
         loop {
             let offset = frames.offset();
             self.offset = offset;
-            let problem = match frames.next().map_err(failed)? {
+            let problem = match frames.next().map_err(read_error)? {
                 Frame::End => return Ok(()),
                 Frame::Record { record, raw } => match chain_after(self.chain, &record) {
                     Ok(chain) => {
-                        let applied = self.record(record, segment, offset);
-                        applied.map_err(|problem| problem.into_error(segment, offset))?;
+                        self.apply_record(record, segment, offset)
+                            .map_err(|problem| problem.into_error(segment, offset))?;
                         self.chain = Some(chain);
                         continue;
                     }
-                    Err(_) if newest && self.is_torn(&raw, offset) => {
+                    Err(_) if is_newest && self.is_torn(&raw, offset) => {
                         self.torn = true;
                         return Ok(());
                     }
                     Err(problem) => problem,
                 },
-                Frame::Garbled { raw, .. } if newest && self.is_torn(&raw, offset) => {
+                Frame::Garbled { raw, .. } if is_newest && self.is_torn(&raw, offset) => {
                     self.torn = true;
                     return Ok(());
                 }
                 // Not even a length word: etcd also treats this as a torn end.
-                Frame::Short if newest && frames.remaining_bytes() < frame::WORD => {
+                Frame::Short if is_newest && frames.remaining_bytes() < frame::WORD => {
                     self.torn = true;
                     return Ok(());
                 }
@@ -417,11 +428,11 @@ impl<F: VfsFile> Scan<F> {
     /// torn. But then its record is complete, and acknowledged records may follow it.
     fn is_torn(&self, raw: &[u8], offset: u64) -> bool {
         frame::is_torn(raw, offset)
-            && frame::whole_prefix(raw)
+            && frame::parse_complete_record(raw)
                 .is_none_or(|record| chain_after(self.chain, &record).is_err())
     }
 
-    fn record(
+    fn apply_record(
         &mut self,
         record: walpb::Record,
         segment: &Arc<Segment<F>>,
@@ -453,29 +464,29 @@ impl<F: VfsFile> Scan<F> {
                     )));
                 }
                 self.hard_state = state;
-                self.commit();
+                self.take_committed_records();
             }
-            frame::ENTRY => self.entry(data, segment, offset)?,
+            frame::ENTRY => self.apply_entry(data, segment, offset)?,
             frame::SNAPSHOT => {
                 let record = walpb::Snapshot::decode(data).map_err(garbled)?;
                 let mark = SnapshotMark {
-                    index: in_range(record.index)?,
+                    index: check_index(record.index)?,
                     term: record.term.unwrap_or_default(),
                 };
-                self.waiting.push(Record {
+                self.uncommitted.push(SnapshotRecord {
                     mark,
                     conf_state: record.conf_state,
                     seq: segment.name.seq,
-                    followed: false,
+                    is_followed: false,
                 });
-                self.commit();
+                self.take_committed_records();
             }
             other => return Err(Problem(format!("{other} is not a valid record type"))),
         }
         Ok(())
     }
 
-    fn entry(
+    fn apply_entry(
         &mut self,
         data: Bytes,
         segment: &Arc<Segment<F>>,
@@ -483,26 +494,30 @@ impl<F: VfsFile> Scan<F> {
     ) -> Result<(), Problem> {
         let size = data.len();
         let entry = decode(data).map_err(Problem)?;
-        let index = in_range(entry.index)?;
-        let (first, last) = (self.index.first(), self.index.last());
+        let index = check_index(entry.index)?;
+        let first = self.index.first();
+        let last = self.index.last();
         if index == 0 {
             // No log begins below it.
             return Ok(());
         }
         self.check_plausible(&entry, index).map_err(Problem)?;
-        for record in &mut self.waiting {
+
+        for record in &mut self.uncommitted {
             let after = record.mark.index;
-            record.followed = index > after && (record.followed || index == after + 1);
+            record.is_followed = index > after && (record.is_followed || index == after + 1);
         }
+
         if index < first || index > last + 1 {
             // The log begins here, or the entries in between are gone. That is an error only if recovery needs them.
             if first <= last {
-                self.hole = Some(format!("entry {index} follows entry {last}"));
+                self.last_gap = Some(format!("entry {index} follows entry {last}"));
             }
             self.begin(Index::from(index));
         }
+
         // It replaces what an earlier leader wrote from its index on.
-        self.cut_tail(index);
+        self.drop_tail_from(index);
         let place = Checkpoint {
             index,
             segment: Arc::clone(segment),
@@ -510,13 +525,15 @@ impl<F: VfsFile> Scan<F> {
             chain: self.chain.unwrap_or_default(),
         };
         self.index.push(entry.term.unwrap_or_default(), place);
-        self.tail_bytes += bytes_of(&entry);
+
+        // Only the newest entries stay in memory.
+        self.tail_bytes += data_len(&entry);
         self.tail.push_back(entry);
         while self.tail_bytes > TAIL_BYTES.max(size) {
             let Some(old) = self.tail.pop_front() else {
                 break;
             };
-            self.tail_bytes -= bytes_of(&old);
+            self.tail_bytes -= data_len(&old);
         }
         Ok(())
     }
@@ -524,24 +541,24 @@ impl<F: VfsFile> Scan<F> {
     /// A record's CRC does not cover its type. A hard state whose type was damaged to "entry" decodes as an entry, with
     /// its term as type, its vote as term, and its commit index as index.
     fn check_plausible(&self, entry: &Entry, index: u64) -> Result<(), String> {
-        let bare = entry.data.as_ref().is_none_or(Bytes::is_empty);
-        let fits = match EntryType::try_from(entry.r#type.unwrap_or_default()) {
+        let is_empty = entry.data.as_ref().is_none_or(Bytes::is_empty);
+        let has_valid_type = match EntryType::try_from(entry.r#type.unwrap_or_default()) {
             Ok(EntryType::EntryNormal) => true,
-            Ok(EntryType::EntryConfChange) => !bare,
+            Ok(EntryType::EntryConfChange) => !is_empty,
             // etcd never proposes a ConfChangeV2, and crashes if one is committed.
             Ok(EntryType::EntryConfChangeV2) | Err(_) => false,
         };
         // Entries of another history may lie before a snapshot that is not committed yet.
-        let before = if self.waiting.is_empty() {
+        let previous_term = if self.uncommitted.is_empty() {
             self.index.term(index - 1).unwrap_or_default()
         } else {
             0
         };
-        if fits && entry.term() >= before {
+        if has_valid_type && entry.term() >= previous_term {
             Ok(())
         } else {
             Err(format!(
-                "entry {index} of type {} and term {} after one of term {before}, or another \
+                "entry {index} of type {} and term {} after one of term {previous_term}, or another \
                  record's type is damaged",
                 entry.r#type.unwrap_or_default(),
                 entry.term()
@@ -550,33 +567,33 @@ impl<F: VfsFile> Scan<F> {
     }
 
     /// Takes the snapshot records that are committed by now.
-    fn commit(&mut self) {
+    fn take_committed_records(&mut self) {
         let commit = self.hard_state.commit.unwrap_or_default();
-        let (now, later) = std::mem::take(&mut self.waiting)
-            .into_iter()
-            .partition(|record| record.mark.index <= commit);
-        self.waiting = later;
-        let now: Vec<Record> = now;
-        for record in now {
+        let (committed, uncommitted): (Vec<SnapshotRecord>, _) =
+            std::mem::take(&mut self.uncommitted)
+                .into_iter()
+                .partition(|record| record.mark.index <= commit);
+        self.uncommitted = uncommitted;
+        for record in committed {
             self.process_snapshot_record(record);
         }
     }
 
     /// Processes a committed record. If the log has the entry that it stands for, later entries continue it. Otherwise
     /// the snapshot came from another member, and the entries belong to another history.
-    fn process_snapshot_record(&mut self, record: Record) {
+    fn process_snapshot_record(&mut self, record: SnapshotRecord) {
         let SnapshotMark { index, term } = record.mark;
         match self.index.term(index) {
             Some(found) if found == term => {}
             // Entries that begin right after the snapshot belong to it, wherever the record is.
             None if index + 1 == self.index.first() => self.index.set_base(term),
             None if index < self.index.first() => {}
-            Some(_) if record.followed => {
+            Some(_) if record.is_followed => {
                 self.index.rebase(index, term);
-                self.drop_tail(index);
+                self.drop_tail_through(index);
             }
             _ => {
-                self.hole = None;
+                self.last_gap = None;
                 self.begin(Index::starting_after(index, term));
             }
         }
@@ -590,33 +607,33 @@ impl<F: VfsFile> Scan<F> {
     /// Called at the start of a segment named after `index`: entries from there on in earlier segments were dead by
     /// then. This is how a restart at a snapshot ends the history before it, even if only some of that history's
     /// segments are left.
-    fn end_before(&mut self, index: u64) {
+    fn truncate_before_segment(&mut self, index: u64) {
         let index = index.max(1);
         if index < self.index.first() {
             self.begin(Index::from(index));
         } else if index <= self.index.last() {
             self.index.truncate_after(index - 1);
-            self.cut_tail(index);
+            self.drop_tail_from(index);
         }
     }
 
     /// Removes the entries from `index` on.
-    fn cut_tail(&mut self, index: u64) {
+    fn drop_tail_from(&mut self, index: u64) {
         while self.tail.back().is_some_and(|old| old.index >= Some(index)) {
             let old = self.tail.pop_back();
-            self.tail_bytes -= old.map_or(0, |old| bytes_of(&old));
+            self.tail_bytes -= old.map_or(0, |old| data_len(&old));
         }
     }
 
     /// Removes the entries up to `index`.
-    fn drop_tail(&mut self, index: u64) {
+    fn drop_tail_through(&mut self, index: u64) {
         while self
             .tail
             .front()
             .is_some_and(|old| old.index <= Some(index))
         {
             let old = self.tail.pop_front();
-            self.tail_bytes -= old.map_or(0, |old| bytes_of(&old));
+            self.tail_bytes -= old.map_or(0, |old| data_len(&old));
         }
     }
 
@@ -627,7 +644,7 @@ impl<F: VfsFile> Scan<F> {
     }
 
     /// Checks that the log has no gap from its start on, and forgets what comes before.
-    fn finish(&mut self) -> Result<(Metadata, Record), Error> {
+    fn finish(&mut self) -> Result<(Metadata, SnapshotRecord), Error> {
         let (commit, first, last) = (
             self.hard_state.commit.unwrap_or_default(),
             self.index.first(),
@@ -637,20 +654,22 @@ impl<F: VfsFile> Scan<F> {
             path: self.dir.clone(),
             problem,
         };
+
         // Refusing to start is better than mistaking these entries for part of the old history.
-        let lost = |record: &&Record| {
+        let lacks_commit = |record: &&SnapshotRecord| {
             let SnapshotMark { index, term } = record.mark;
-            record.followed && self.index.term(index) != Some(term)
+            record.is_followed && self.index.term(index) != Some(term)
         };
-        if let Some(Record { mark, .. }) = self.waiting.iter().find(lost) {
+        if let Some(SnapshotRecord { mark, .. }) = self.uncommitted.iter().find(lacks_commit) {
             return Err(gap(format!(
                 "entries follow the snapshot at {}, and the state that commits it is missing",
                 mark.index
             )));
         }
-        let start = match (self.start.take(), self.hole.take()) {
+
+        let start = match (self.start.take(), self.last_gap.take()) {
             (Some(start), _) if start.mark.index + 1 >= first => start,
-            (Some(_), Some(hole)) => return Err(gap(hole)),
+            (Some(_), Some(last_gap)) => return Err(gap(last_gap)),
             _ if self.at_most == u64::MAX => {
                 return Err(gap("no record says where it begins".to_owned()));
             }
@@ -662,6 +681,7 @@ impl<F: VfsFile> Scan<F> {
                 });
             }
         };
+
         // A snapshot record that was taken stands for a committed entry, whatever a later state says.
         let commit = commit.max(start.mark.index);
         if commit > last {
@@ -670,12 +690,16 @@ impl<F: VfsFile> Scan<F> {
         }
         let no_metadata = || gap("the metadata record is missing".to_owned());
         let metadata = self.metadata.ok_or_else(no_metadata)?;
+
         let oldest = start.mark.index;
-        let marks = self.marks.iter().map(|mark| mark.index);
-        let whole = marks.filter(|index| index + 1 >= first);
-        self.continues = whole.min().unwrap_or(oldest);
+        let continued = self
+            .marks
+            .iter()
+            .map(|mark| mark.index)
+            .filter(|index| index + 1 >= first);
+        self.continues = continued.min().unwrap_or(oldest);
         self.index.drop_before(oldest + 1);
-        self.drop_tail(oldest);
+        self.drop_tail_through(oldest);
         self.marks.retain(|mark| mark.index >= oldest);
         Ok((metadata, start))
     }
@@ -690,16 +714,16 @@ fn chain_after(chain: Option<u32>, record: &walpb::Record) -> Result<u32, String
         (Some(chain), _) => chain,
     };
     let data = record.data.as_deref().unwrap_or_default();
-    let wanted = crc32c::crc32c_append(before, data);
-    if found == wanted {
-        Ok(wanted)
+    let expected = crc32c::crc32c_append(before, data);
+    if found == expected {
+        Ok(expected)
     } else {
-        Err(format!("crc mismatch: {found:08x}, {wanted:08x} wanted"))
+        Err(format!("crc mismatch: {found:08x}, {expected:08x} wanted"))
     }
 }
 
 /// Rejects an index so large that the next one would overflow.
-fn in_range(index: Option<u64>) -> Result<u64, Problem> {
+fn check_index(index: Option<u64>) -> Result<u64, Problem> {
     let index = index.unwrap_or_default();
     if index < u64::MAX - 1 {
         Ok(index)
@@ -708,7 +732,7 @@ fn in_range(index: Option<u64>) -> Result<u64, Problem> {
     }
 }
 
-fn bytes_of(entry: &Entry) -> usize {
+fn data_len(entry: &Entry) -> usize {
     entry.data.as_ref().map_or(0, Bytes::len)
 }
 

@@ -28,14 +28,14 @@ const WRITE_BYTES: usize = 64 << 10;
 /// quarter of the current one is used. An idle member fills nothing.
 const FILL_RATE: u64 = 4;
 /// Name of the segment that is filled ahead of its use.
-const AHEAD: &str = "0.tmp";
+const NEXT_SEGMENT_NAME: &str = "0.tmp";
 /// Name of a segment that is allocated at the cut.
-const AT_CUT: &str = "cut.tmp";
+const CUT_SEGMENT_NAME: &str = "cut.tmp";
 /// Names that an earlier process may have left: of this version, an earlier version, or etcd.
-const LEFTOVERS: [&str; 4] = [AHEAD, "1.tmp", "2.tmp", AT_CUT];
+const LEFTOVERS: [&str; 4] = [NEXT_SEGMENT_NAME, "1.tmp", "2.tmp", CUT_SEGMENT_NAME];
 /// No segment is prepared unless this many more would still fit on the disk. The last space of a nearly full disk is
 /// for the engine, which cannot wait.
-const LEFT_FREE: u64 = 6;
+const RESERVED_SEGMENTS: u64 = 6;
 
 /// Name of a segment: its number in the sequence and the index of the first entry it may hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,10 +77,11 @@ pub(crate) fn extend<F: VfsFile>(file: &F, length: u64) -> io::Result<()> {
 }
 
 fn write_zeros<F: VfsFile>(file: &F, range: Range<u64>) -> io::Result<()> {
-    let (zeros, end) = (vec![0; WRITE_BYTES], range.end);
-    range.step_by(WRITE_BYTES).try_for_each(|at| {
-        let length = (end - at).min(WRITE_BYTES as u64);
-        file.write_at(&zeros[..length as usize], at)
+    let zeros = vec![0; WRITE_BYTES];
+    let end = range.end;
+    range.step_by(WRITE_BYTES).try_for_each(|offset| {
+        let length = (end - offset).min(WRITE_BYTES as u64);
+        file.write_at(&zeros[..length as usize], offset)
     })
 }
 
@@ -90,23 +91,23 @@ fn write_zeros<F: VfsFile>(file: &F, range: Range<u64>) -> io::Result<()> {
 /// The file is not truncated first. After a power cut the shorter length could be there without the zeros. The file
 /// would then end inside a torn record, which the next start reports as damage.
 pub(crate) fn clear_end<F: VfsFile>(file: &F, from: u64, length: u64) -> io::Result<u64> {
-    let found = file.len()?;
+    let file_len = file.len()?;
     let zeros = vec![0; PIECE_BYTES as usize];
     let mut piece = zeros.clone();
-    let mut at = from;
-    while at < found {
-        let wanted = (found - at).min(PIECE_BYTES) as usize;
-        let read = file.read_at(&mut piece[..wanted], at)?;
+    let mut offset = from;
+    while offset < file_len {
+        let piece_len = (file_len - offset).min(PIECE_BYTES) as usize;
+        let read = file.read_at(&mut piece[..piece_len], offset)?;
         if read == 0 {
             break;
         }
         if piece[..read] != zeros[..read] {
-            write_zeros(file, at..at + read as u64)?;
+            write_zeros(file, offset..offset + read as u64)?;
         }
-        at += read as u64;
+        offset += read as u64;
     }
-    let length = length.max(found);
-    if length > found {
+    let length = length.max(file_len);
+    if length > file_len {
         file.allocate(length)?;
     }
     // Needed even if nothing was written: a process killed here may have left its zeros in the page cache only.
@@ -146,8 +147,9 @@ impl<F: VfsFile> Prepared<F> {
         failpoint::WAL_BEFORE_SEGMENT_RENAME.hit();
         let renamed = vfs.rename(&self.path, &path);
         failpoint::WAL_BEFORE_SEGMENT_DIR_SYNC.hit();
-        let synced = renamed.and_then(|()| vfs.sync_dir(dir));
-        synced.map_err(Error::io("put in place", &path))?;
+        renamed
+            .and_then(|()| vfs.sync_dir(dir))
+            .map_err(Error::io("put in place", &path))?;
         Ok(Segment {
             name,
             path,
@@ -182,43 +184,43 @@ fn prepare<V: Vfs>(
 }
 
 /// Where new segments come from.
-pub(crate) enum Source<V: Vfs> {
+pub(crate) enum SegmentSource<V: Vfs> {
     /// Allocated at the cut, without a thread: a simulation stays deterministic.
     Inline,
     /// Filled with zeros by a thread, in step with appends.
-    Ahead(Ahead<V>),
+    Background(FillerHandle<V>),
 }
 
 /// The log's side of the thread that fills the next segment.
-pub(crate) struct Ahead<V: Vfs> {
+pub(crate) struct FillerHandle<V: Vfs> {
     /// `None` only while it is dropped.
-    orders: Option<Sender<FillerCommand<V>>>,
+    commands: Option<Sender<FillerCommand<V>>>,
     /// `None` only while it is dropped.
     thread: Option<thread::JoinHandle<()>>,
     /// Whether the next segment is filled to its end.
     is_filled: Arc<AtomicBool>,
     /// Length of a piece of zeros, in bytes.
     piece: u64,
-    /// Bytes appended since the last order to the thread.
+    /// Bytes appended since the last command to the thread.
     appended: u64,
 }
 
-/// Orders to the thread.
+/// Commands to the thread.
 enum FillerCommand<V: Vfs> {
     /// Write this many more zeros to the next segment.
     Fill(u64),
     /// Hand the next segment over as it is.
-    Take(SyncSender<Ready<V>>),
+    Take(SyncSender<TakeResult<V>>),
 }
 
 /// The thread's answer at a cut: the next segment if there is one, or an error that ends the log.
-type Ready<V> = Result<Option<Prepared<<V as Vfs>::File>>, Error>;
+type TakeResult<V> = Result<Option<Prepared<<V as Vfs>::File>>, Error>;
 
-impl<V: Vfs> Drop for Ahead<V> {
+impl<V: Vfs> Drop for FillerHandle<V> {
     /// Waits for the thread: it must not still be writing when the log is opened again.
     fn drop(&mut self) {
         // The thread ends when its channel is closed.
-        drop(self.orders.take());
+        drop(self.commands.take());
         if let Some(thread) = self.thread.take() {
             // It can only have panicked, and the log is closed either way.
             let _ = thread.join();
@@ -226,9 +228,9 @@ impl<V: Vfs> Drop for Ahead<V> {
     }
 }
 
-impl<V: Vfs> Source<V> {
+impl<V: Vfs> SegmentSource<V> {
     pub(crate) fn inline() -> Self {
-        Source::Inline
+        SegmentSource::Inline
     }
 
     /// Starts the thread. It ends when the returned value is dropped.
@@ -237,7 +239,7 @@ impl<V: Vfs> Source<V> {
             // Usually there is none. One that cannot be removed is overwritten later.
             let _ = vfs.remove(&dir.join(name));
         }
-        let (orders, inbox) = channel();
+        let (commands, inbox) = channel();
         let is_filled = Arc::new(AtomicBool::new(false));
         let piece = PIECE_BYTES.min(bytes);
         let filler = Filler {
@@ -246,15 +248,15 @@ impl<V: Vfs> Source<V> {
             bytes,
             piece,
             next: None,
-            wanted: 0,
+            target_filled: 0,
             is_filled: Arc::clone(&is_filled),
         };
         let thread = thread::Builder::new()
             .name("wal-prepare".into())
             .spawn(move || filler.run(&inbox))
             .map_err(Error::io("start the preparing thread for", dir))?;
-        Ok(Source::Ahead(Ahead {
-            orders: Some(orders),
+        Ok(SegmentSource::Background(FillerHandle {
+            commands: Some(commands),
             thread: Some(thread),
             is_filled,
             piece,
@@ -264,25 +266,25 @@ impl<V: Vfs> Source<V> {
 
     /// Counts appended bytes. The thread is woken once for each piece of zeros, not for each append.
     pub(crate) fn count_appended(&mut self, bytes: u64) {
-        let Source::Ahead(ahead) = self else {
+        let SegmentSource::Background(filler) = self else {
             return;
         };
-        ahead.appended += bytes;
-        let zeros = ahead.appended.saturating_mul(FILL_RATE);
-        if zeros >= ahead.piece
-            && let Some(orders) = &ahead.orders
+        filler.appended += bytes;
+        let zeros = filler.appended.saturating_mul(FILL_RATE);
+        if zeros >= filler.piece
+            && let Some(commands) = &filler.commands
         {
-            ahead.appended = 0;
+            filler.appended = 0;
             // If the thread has failed, the next cut reports its error.
-            let _ = orders.send(FillerCommand::Fill(zeros));
+            let _ = commands.send(FillerCommand::Fill(zeros));
         }
     }
 
     /// Whether the next segment is ready and filled with zeros.
     pub(crate) fn is_filled(&self) -> bool {
         match self {
-            Source::Inline => false,
-            Source::Ahead(ahead) => ahead.is_filled.load(Ordering::Relaxed),
+            SegmentSource::Inline => false,
+            SegmentSource::Background(filler) => filler.is_filled.load(Ordering::Relaxed),
         }
     }
 
@@ -292,20 +294,21 @@ impl<V: Vfs> Source<V> {
         dir: &Path,
         bytes: u64,
     ) -> Result<Prepared<V::File>, Error> {
-        let made = match self {
-            Source::Inline => Ok(None),
-            Source::Ahead(ahead) => {
-                ahead.appended = 0;
+        let prepared = match self {
+            SegmentSource::Inline => Ok(None),
+            SegmentSource::Background(filler) => {
+                filler.appended = 0;
                 let (reply, ready) = sync_channel(1);
-                let asked = ahead.orders.as_ref();
-                let asked = asked.and_then(|orders| orders.send(FillerCommand::Take(reply)).ok());
-                asked
-                    .and_then(|()| ready.recv().ok())
+                let sent = filler
+                    .commands
+                    .as_ref()
+                    .and_then(|commands| commands.send(FillerCommand::Take(reply)).ok());
+                sent.and_then(|()| ready.recv().ok())
                     .unwrap_or(Err(Error::Poisoned))
             }
         };
         // The disk may have been full earlier and have space now.
-        made?.map_or_else(|| prepare(vfs, dir, AT_CUT, bytes), Ok)
+        prepared?.map_or_else(|| prepare(vfs, dir, CUT_SEGMENT_NAME, bytes), Ok)
     }
 }
 
@@ -318,29 +321,35 @@ struct Filler<V: Vfs> {
     piece: u64,
     next: Option<Prepared<V::File>>,
     /// How many zeros the next segment should have by now.
-    wanted: u64,
+    target_filled: u64,
     is_filled: Arc<AtomicBool>,
 }
 
 impl<V: Vfs> Filler<V> {
-    fn run(mut self, orders: &Receiver<FillerCommand<V>>) {
-        let mut failed = None;
+    fn run(mut self, commands: &Receiver<FillerCommand<V>>) {
+        let mut error_to_report = None;
         loop {
             let filled = self.next.as_ref().map_or(0, |next| next.filled);
-            let is_behind = failed.is_none() && filled < self.wanted.min(self.bytes);
-            let order = if is_behind {
-                orders.try_recv()
+            let is_behind =
+                error_to_report.is_none() && filled < self.target_filled.min(self.bytes);
+            let command = if is_behind {
+                commands.try_recv()
             } else {
-                orders
+                commands
                     .recv()
                     .map_err(|RecvError| TryRecvError::Disconnected)
             };
-            match order {
-                Ok(FillerCommand::Fill(zeros)) => self.wanted = self.wanted.saturating_add(zeros),
+
+            match command {
+                Ok(FillerCommand::Fill(zeros)) => {
+                    self.target_filled = self.target_filled.saturating_add(zeros)
+                }
                 Ok(FillerCommand::Take(reply)) => {
                     self.is_filled.store(false, Ordering::Relaxed);
-                    self.wanted = 0;
-                    let ready = failed.take().map_or_else(|| Ok(self.next.take()), Err);
+                    self.target_filled = 0;
+                    let ready = error_to_report
+                        .take()
+                        .map_or_else(|| Ok(self.next.take()), Err);
                     let is_last = ready.is_err();
                     // The receiver is gone if the log was dropped.
                     if reply.send(ready).is_err() || is_last {
@@ -350,7 +359,7 @@ impl<V: Vfs> Filler<V> {
                 Err(TryRecvError::Empty) => match self.fill() {
                     // The disk filled up after the check. Retried after more appends.
                     Err(error) if error.is_full_disk() => self.discard(),
-                    filled => failed = filled.err(),
+                    filled => error_to_report = filled.err(),
                 },
                 Err(TryRecvError::Disconnected) => return self.discard(),
             }
@@ -362,19 +371,20 @@ impl<V: Vfs> Filler<V> {
         let next = match self.next.take() {
             Some(next) => self.next.insert(next),
             None if has_free_space(&*self.vfs, &self.dir, self.bytes)? => {
-                let next = prepare(&*self.vfs, &self.dir, AHEAD, self.bytes)?;
+                let next = prepare(&*self.vfs, &self.dir, NEXT_SEGMENT_NAME, self.bytes)?;
                 self.next.insert(next)
             }
             None => {
-                self.wanted = 0;
+                self.target_filled = 0;
                 return Ok(());
             }
         };
         let piece = self.piece.min(self.bytes - next.filled);
         let written = write_zeros(&next.file, next.filled..next.filled + piece);
         // Each piece is synced: one long writeback would delay the log's own syncs.
-        let synced = written.and_then(|()| next.file.sync_data());
-        synced.map_err(Error::io("fill", &next.path))?;
+        written
+            .and_then(|()| next.file.sync_data())
+            .map_err(Error::io("fill", &next.path))?;
         next.filled += piece;
         let is_filled = next.filled == self.bytes;
         self.is_filled.store(is_filled, Ordering::Relaxed);
@@ -383,7 +393,7 @@ impl<V: Vfs> Filler<V> {
 
     /// Removes the next segment and frees its space.
     fn discard(&mut self) {
-        self.wanted = 0;
+        self.target_filled = 0;
         if let Some(next) = self.next.take() {
             // If this fails, the next start removes it.
             let _ = self.vfs.remove(&next.path);
@@ -395,7 +405,7 @@ fn has_free_space<V: Vfs>(vfs: &V, dir: &Path, bytes: u64) -> Result<bool, Error
     let free = vfs
         .free_bytes(dir)
         .map_err(Error::io("check the free space in", dir))?;
-    Ok(free >= bytes.saturating_mul(LEFT_FREE + 1))
+    Ok(free >= bytes.saturating_mul(RESERVED_SEGMENTS + 1))
 }
 
 #[cfg(test)]
@@ -403,7 +413,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_etcds() {
+    fn segment_names_match_etcd() {
         let name = Name {
             seq: 3,
             index: 0xab_cdef,

@@ -15,7 +15,7 @@ use nix::{
 };
 use proto::raftpb::{ConfState, Entry, HardState};
 
-use crate::{mem::Dice, *};
+use crate::{mem::Rng, *};
 
 mod truncation;
 
@@ -63,7 +63,7 @@ fn open<V: Vfs>(vfs: &Arc<V>, dir: &Path) -> Result<(Wal<V>, Recovered), Error> 
 }
 
 #[test]
-fn what_was_written_is_found_on_a_real_disk() {
+fn log_round_trips_on_a_real_disk() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
     let vfs = Arc::new(OsVfs::new());
@@ -105,7 +105,7 @@ fn what_was_written_is_found_on_a_real_disk() {
 }
 
 #[test]
-fn a_page_is_written_whole_when_the_log_enters_it() {
+fn new_page_is_written_completely() {
     use crate::log::PAGE_BYTES;
     let options = Options {
         segment_bytes: 3 * PAGE_BYTES - 100,
@@ -114,16 +114,16 @@ fn a_page_is_written_whole_when_the_log_enters_it() {
     let mut wal = create(&Arc::new(MemVfs::new()), Path::new(DIR), options);
     let segment = Arc::clone(&wal.segment);
     // Whether an append overwrites the byte before `end`.
-    let mut reaches = |end: u64, entry: Entry| {
+    let mut overwrites = |end: u64, entry: Entry| {
         segment.file.write_at(&[1], end - 1).unwrap();
         wal.append(&[entry], None, true).unwrap();
         let mut byte = [1];
         segment.file.read_at(&mut byte, end - 1).unwrap();
         byte == [0]
     };
-    assert!(!reaches(PAGE_BYTES, entry(1, 1, 100)));
-    assert!(reaches(2 * PAGE_BYTES, entry(2, 1, 4096)));
-    assert!(reaches(options.segment_bytes, entry(3, 1, 4096)));
+    assert!(!overwrites(PAGE_BYTES, entry(1, 1, 100)));
+    assert!(overwrites(2 * PAGE_BYTES, entry(2, 1, 4096)));
+    assert!(overwrites(options.segment_bytes, entry(3, 1, 4096)));
     assert_eq!(segment.file.len().unwrap(), options.segment_bytes);
 }
 
@@ -133,7 +133,8 @@ fn entries_are_replaced_and_gaps_refused() {
     let mut wal = create(&vfs, Path::new(DIR), SMALL);
     let first: Vec<_> = (1..=9).map(|index| entry(index, 1, 10)).collect();
     wal.append(&first, None, true).unwrap();
-    for (bad, says) in [
+
+    for (bad, message) in [
         (vec![entry(11, 1, 1)], "entry 11 does not continue"),
         (vec![entry(0, 1, 1)], "entry 0 does not continue"),
         (
@@ -142,15 +143,17 @@ fn entries_are_replaced_and_gaps_refused() {
         ),
     ] {
         let error = wal.append(&bad, None, true).unwrap_err().to_string();
-        assert!(error.contains(says), "{error}");
+        assert!(error.contains(message), "{error}");
     }
+
     wal.append(&[entry(5, 2, 10), entry(6, 2, 10)], None, true)
         .unwrap();
     let expected = [&first[..4], &[entry(5, 2, 10), entry(6, 2, 10)]].concat();
     assert_eq!(wal.reader().read(1, 7, usize::MAX).unwrap(), expected);
+
     let mark = SnapshotMark { index: 4, term: 1 };
     wal.save_snapshot_mark(mark, members(&[1])).unwrap();
-    for (index, term, says) in [
+    for (index, term, message) in [
         (
             4,
             9,
@@ -160,11 +163,13 @@ fn entries_are_replaced_and_gaps_refused() {
     ] {
         let mark = SnapshotMark { index, term };
         let error = wal.save_snapshot_mark(mark, members(&[1])).unwrap_err();
-        assert!(error.to_string().contains(says), "{error}");
+        assert!(error.to_string().contains(message), "{error}");
     }
+
     let error = wal.append(&[entry(4, 2, 1)], None, true).unwrap_err();
-    let says = "entry 4 does not continue a log of 5 to 6";
-    assert!(error.to_string().contains(says), "{error}");
+    let message = "entry 4 does not continue a log of 5 to 6";
+    assert!(error.to_string().contains(message), "{error}");
+
     drop(wal);
     let (wal, recovered) = open(&vfs, Path::new(DIR)).unwrap();
     assert_eq!(recovered.entries, expected);
@@ -189,7 +194,7 @@ fn entries_are_replaced_and_gaps_refused() {
 
 /// A member reports its durable index from this.
 #[test]
-fn an_entry_counts_as_durable_when_it_is() {
+fn last_synced_follows_syncs() {
     let vfs = Arc::new(MemVfs::new());
     let mut wal = create(&vfs, Path::new(DIR), SMALL);
     let reader = wal.reader();
@@ -215,41 +220,47 @@ fn an_entry_counts_as_durable_when_it_is() {
 /// One life of a log after another, each ended by a power cut that keeps any part of what was not
 /// synced. Nothing synced is ever lost or changed, and nothing appears that was not written.
 #[test]
-fn power_cuts_lose_nothing_that_was_synced() {
+fn power_cuts_lose_no_synced_entry() {
     let mut torn = 0;
     for seed in 0..400 {
-        let mut dice = Dice(seed);
+        let mut rng = Rng(seed);
         let mut vfs = Arc::new(MemVfs::new());
         let mut wal = create(&vfs, Path::new(DIR), SMALL);
         // All that was written, and how much of it is synced.
         let mut written: Vec<Entry> = Vec::new();
         let mut synced = 0;
         for term in 1..=4 {
-            for _ in 0..dice.below(12) {
-                let entries: Vec<_> = (1..=dice.below(4))
-                    .map(|n| entry(written.len() as u64 + n, term, dice.below(1500) as usize))
+            for _ in 0..rng.below(12) {
+                let entries: Vec<_> = (1..=rng.below(4))
+                    .map(|n| entry(written.len() as u64 + n, term, rng.below(1500) as usize))
                     .collect();
                 written.extend(entries.clone());
-                let sync = dice.below(3) > 0;
+                let sync = rng.below(3) > 0;
                 wal.append(&entries, Some(&state(term, synced as u64)), sync)
                     .unwrap();
                 if sync {
                     synced = written.len();
                 }
             }
+
             drop(wal);
-            vfs = Arc::new(vfs.crash(dice.roll()));
-            let (again, recovered) = open(&vfs, Path::new(DIR)).unwrap();
-            wal = again;
-            let left = recovered.entries.len();
-            assert!(left >= synced, "{} of {synced} synced entries", left);
-            assert_eq!(recovered.entries, written[..left]);
-            assert!(recovered.hard_state.commit.unwrap_or_default() <= left as u64);
+            vfs = Arc::new(vfs.crash(rng.next_u64()));
+            let (reopened, recovered) = open(&vfs, Path::new(DIR)).unwrap();
+            wal = reopened;
+            let recovered_len = recovered.entries.len();
+            assert!(
+                recovered_len >= synced,
+                "{} of {synced} synced entries",
+                recovered_len
+            );
+            assert_eq!(recovered.entries, written[..recovered_len]);
+            assert!(recovered.hard_state.commit.unwrap_or_default() <= recovered_len as u64);
             torn += usize::from(recovered.repair.is_some());
-            written.truncate(left);
-            synced = left;
+            written.truncate(recovered_len);
+            synced = recovered_len;
         }
     }
+
     assert!(
         torn > 20,
         "only {torn} torn tails: the test does not reach them"
@@ -258,25 +269,25 @@ fn power_cuts_lose_nothing_that_was_synced() {
 
 /// A second cut while the log is opened, and while a torn tail is cut off it, at any call.
 #[test]
-fn power_cuts_while_it_is_opened_lose_nothing() {
+fn power_cut_during_open_loses_nothing() {
     let mut torn = 0;
     for seed in 0..2000 {
-        let mut dice = Dice(seed);
+        let mut rng = Rng(seed);
         let vfs = Arc::new(MemVfs::new());
         let mut wal = create(&vfs, Path::new(DIR), SMALL);
-        let synced = 1 + dice.below(4);
+        let synced = 1 + rng.below(4);
         for index in 1..=synced {
-            let size = dice.below(1500) as usize;
+            let size = rng.below(1500) as usize;
             wal.append(&[entry(index, 1, size)], None, true).unwrap();
         }
-        let size = dice.below(3000) as usize;
+        let size = rng.below(3000) as usize;
         wal.append(&[entry(synced + 1, 1, size)], None, false)
             .unwrap();
         drop(wal);
-        let vfs = Arc::new(vfs.crash(dice.roll()));
-        vfs.fail_after(dice.below(12));
+        let vfs = Arc::new(vfs.crash(rng.next_u64()));
+        vfs.fail_after(rng.below(12));
         drop(open(&vfs, Path::new(DIR)));
-        let vfs = Arc::new(vfs.crash(dice.roll()));
+        let vfs = Arc::new(vfs.crash(rng.next_u64()));
         let (_, recovered) = open(&vfs, Path::new(DIR)).unwrap_or_else(|error| {
             panic!("seed {seed}: {error}");
         });
@@ -288,7 +299,7 @@ fn power_cuts_while_it_is_opened_lose_nothing() {
 
 /// Any bit flipped in any record is either found or lies in the zeros behind the last record.
 #[test]
-fn a_flipped_bit_never_passes() {
+fn flipped_bit_is_detected_or_harmless() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
     let vfs = Arc::new(OsVfs::without_sync());
@@ -303,21 +314,23 @@ fn a_flipped_bit_never_passes() {
         entries.push(next);
     }
     drop(wal);
+
     let file = dir.join("0000000000000000-0000000000000000.wal");
-    let whole = fs::read(&file).unwrap();
-    let end = whole.iter().rposition(|byte| *byte != 0).unwrap();
-    let mut found = 0;
+    let original = fs::read(&file).unwrap();
+    let end = original.iter().rposition(|byte| *byte != 0).unwrap();
+
+    let mut detected = 0;
     for flip in 0..8 * (end + 1) {
-        let at = flip / 8;
-        let mut bytes = whole.clone();
-        bytes[at] ^= 1 << (flip % 8);
+        let byte_index = flip / 8;
+        let mut bytes = original.clone();
+        bytes[byte_index] ^= 1 << (flip % 8);
         fs::write(&file, &bytes).unwrap();
         if let Ok(owner) = Wal::metadata_of(&*vfs, &dir) {
-            assert_eq!(owner, OWNER, "byte {at}");
+            assert_eq!(owner, OWNER, "byte {byte_index}");
         }
         match open(&vfs, &dir) {
             Err(error) => {
-                found += 1;
+                detected += 1;
                 let text = error.to_string();
                 assert!(text.starts_with("wal: "), "{text}");
                 assert!(error.is_damage(), "bit {flip}: {text}");
@@ -330,16 +343,17 @@ fn a_flipped_bit_never_passes() {
             }
         }
     }
+
     let flips = 8 * end;
     assert!(
-        found * 10 > flips * 8,
-        "{found} of {flips} flips were found"
+        detected * 10 > flips * 8,
+        "{detected} of {flips} flips were found"
     );
 }
 
 /// A state of term 2 whose record lost the right type looks like one.
 #[test]
-fn a_membership_change_of_the_second_kind_is_refused() {
+fn conf_change_v2_entry_is_refused() {
     let vfs = Arc::new(MemVfs::new());
     let mut wal = create(&vfs, Path::new(DIR), SMALL);
     let mut change = entry(1, 1, 0);
@@ -351,7 +365,7 @@ fn a_membership_change_of_the_second_kind_is_refused() {
 }
 
 #[test]
-fn a_missing_segment_is_named() {
+fn missing_segment_is_reported() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
     let vfs = Arc::new(OsVfs::without_sync());
@@ -372,15 +386,17 @@ fn a_missing_segment_is_named() {
     let error = open(&vfs, &empty).err().unwrap().to_string();
     assert!(error.contains("holds no segment"), "{error}");
     fs::write(empty.join("0000000000000000-0000000000000000.wal"), "x").unwrap();
-    let error = Wal::open(vfs, &empty, u64::MAX, SMALL).err().unwrap();
-    let error = error.to_string();
+    let error = Wal::open(vfs, &empty, u64::MAX, SMALL)
+        .err()
+        .unwrap()
+        .to_string();
     assert!(error.contains("no record says where it begins"), "{error}");
 }
 
 /// What a disk holds after a failed write is unknown, so nothing may be appended behind it; and at
 /// whichever call the disk begins to fail, what was synced before is found again.
 #[test]
-fn after_a_failed_write_there_is_no_other() {
+fn failed_write_poisons_the_log() {
     let mut failed = 0;
     for calls in 0..120 {
         let vfs = Arc::new(MemVfs::new());
@@ -408,7 +424,7 @@ fn after_a_failed_write_there_is_no_other() {
 }
 
 #[test]
-fn an_empty_directory_is_taken_and_another_is_not() {
+fn create_accepts_only_an_empty_directory() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
     let vfs = Arc::new(OsVfs::new());
@@ -426,7 +442,7 @@ fn an_empty_directory_is_taken_and_another_is_not() {
 
 /// The thread that prepares segments ends with the log: the next one finds the directory free.
 #[test]
-fn a_log_is_reopened_at_once() {
+fn log_reopens_immediately() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
     let vfs = Arc::new(OsVfs::without_sync());
@@ -445,7 +461,7 @@ fn a_log_is_reopened_at_once() {
 /// The last space of a nearly full disk is not used for segments ahead of need. And an earlier lack of space does not
 /// fail a cut when there is space again.
 #[test]
-fn a_disk_that_was_full_is_no_fault_later() {
+fn segment_cut_succeeds_after_disk_was_full() {
     let vfs = Arc::new(MemVfs::new());
     let dir = Path::new(DIR);
     let options = Options {
@@ -453,13 +469,13 @@ fn a_disk_that_was_full_is_no_fault_later() {
         ..SMALL
     };
     drop(create(&vfs, dir, options));
-    let left = 5 * options.segment_bytes;
-    vfs.fill_after(left);
+    let free_bytes = 5 * options.segment_bytes;
+    vfs.fill_after(free_bytes);
     let (mut wal, _) = Wal::open(Arc::clone(&vfs), dir, 0, options).unwrap();
     // Enough for the thread to prepare the next segment. It may check the free space later than this.
     wal.append(&[entry(1, 1, 2000)], None, true).unwrap();
     std::thread::sleep(Duration::from_millis(50));
-    assert_eq!(vfs.free_bytes(dir).unwrap(), left);
+    assert_eq!(vfs.free_bytes(dir).unwrap(), free_bytes);
     let names = vfs.list(dir).unwrap();
     assert!(names.iter().all(|name| name.ends_with(".wal")), "{names:?}");
     vfs.fill_after(u64::MAX);
@@ -473,7 +489,7 @@ fn a_disk_that_was_full_is_no_fault_later() {
 /// An idle member writes no zeros. A member under load soon appends to segments that were filled before, so its syncs
 /// change no metadata.
 #[test]
-fn zeros_are_written_in_step_with_what_is_appended() {
+fn zero_fill_keeps_pace_with_appends() {
     const SEGMENT: u64 = 8 << 20;
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
@@ -517,23 +533,26 @@ fn zeros_are_written_in_step_with_what_is_appended() {
 
 /// etcd uses OFD locks. On a local disk these do not conflict with `flock`.
 #[test]
-fn an_etcd_and_a_cairn_keep_each_other_out() {
+fn etcd_and_cairn_lock_each_other_out() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
     let vfs = Arc::new(OsVfs::new());
     let wal = create(&vfs, &dir, SMALL);
     let as_etcd = |kind| {
         let path = dir.join("0000000000000000-0000000000000000.wal");
-        let file = OpenOptions::new().read(true).write(true).open(path);
-        let file = file.unwrap();
-        let whole = libc::flock {
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .open(path)
+            .unwrap();
+        let whole_file = libc::flock {
             l_type: kind as libc::c_short,
             l_whence: libc::SEEK_SET as libc::c_short,
             l_start: 0,
             l_len: 0,
             l_pid: 0,
         };
-        fcntl(&file, FcntlArg::F_OFD_SETLK(&whole)).map(|_| file)
+        fcntl(&file, FcntlArg::F_OFD_SETLK(&whole_file)).map(|_| file)
     };
     assert_eq!(as_etcd(libc::F_WRLCK).unwrap_err(), Errno::EAGAIN);
     drop(wal);

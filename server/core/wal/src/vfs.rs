@@ -156,14 +156,14 @@ impl Lock {
 
 /// Sets or releases the lock that etcd uses, on the whole file.
 fn set_ofd_lock(file: &File, kind: libc::c_int) -> Result<(), Errno> {
-    let whole = libc::flock {
+    let whole_file = libc::flock {
         l_type: kind as libc::c_short,
         l_whence: libc::SEEK_SET as libc::c_short,
         l_start: 0,
         l_len: 0,
         l_pid: 0,
     };
-    fcntl(file, FcntlArg::F_OFD_SETLK(&whole)).map(drop)
+    fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file)).map(drop)
 }
 
 impl Vfs for OsVfs {
@@ -222,14 +222,14 @@ impl Vfs for OsVfs {
             Some(parent) => parent,
             None => return Ok(()),
         };
-        let there = dir.is_dir();
-        if !there {
+        let exists = dir.is_dir();
+        if !exists {
             self.create_dir(parent)?;
             let created = fs::DirBuilder::new().mode(DIR_MODE).create(dir);
             // Another process may have created it first.
             created.or_else(|error| if dir.is_dir() { Ok(()) } else { Err(error) })?;
         }
-        if self.no_sync || (there && is_mount(dir, parent)?) {
+        if self.no_sync || (exists && is_mount(dir, parent)?) {
             return Ok(());
         }
         // Also when it already existed: its creator may have crashed before this step.

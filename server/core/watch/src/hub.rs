@@ -15,9 +15,9 @@ use rustc_hash::FxHashMap;
 pub use self::catch_up::History;
 use crate::{
     index::{Demand, Index, InterestKey},
-    memory::Total,
+    memory::MemoryBudget,
     stream::{Stream, event_bytes},
-    watcher::{HeldKeys, Interest, Keys, Watcher, WatcherKey},
+    watcher::{Interest, KeyReservations, Keys, Watcher, WatcherKey},
 };
 
 /// Maximum size of the events queued in a stream, in bytes. Beyond it the stream's watchers fall back to history. So a
@@ -27,9 +27,9 @@ const STREAM_BYTES: usize = 4 << 20;
 /// so each slow client adds at most one batch.
 const HUB_BYTES: usize = 128 << 20;
 /// A watcher's keys count toward the memory budget if they have at least this many bytes.
-const LONG_KEYS: usize = 1 << 10;
+const MIN_LONG_KEY_BYTES: usize = 1 << 10;
 /// Long keys may use the memory budget divided by this number. Events need the rest.
-const PART_FOR_KEYS: usize = 2;
+const LONG_KEYS_DIVISOR: usize = 2;
 /// Maximum number of changes, and bytes of their events, that pass through the hub at once. A client decides how large a
 /// batch is, and all streams wait for the hub's lock.
 const MAX_BATCH_CHANGES: usize = 32 << 10;
@@ -85,9 +85,9 @@ impl<'a> Batch<'a> {
         }
     }
 
-    fn encoded(&mut self, total: &Total) -> Events {
+    fn encoded(&mut self, budget: &MemoryBudget) -> Events {
         let encoded = &mut self.encoded;
-        let encode = || total.count_events(self.interest.encode(&self.events));
+        let encode = || budget.count_events(self.interest.encode(&self.events));
         encoded.get_or_insert_with(encode).clone()
     }
 }
@@ -103,9 +103,9 @@ pub struct Hub {
     stream_bytes: usize,
     /// Maximum number of changes in a batch that watchers do not read from history.
     batch_changes: usize,
-    total: Total,
+    budget: MemoryBudget,
     /// The memory that watchers' long keys hold.
-    long_keys: Total,
+    long_key_budget: MemoryBudget,
     streams: FxHashMap<StreamId, Stream>,
     watchers: FxHashMap<WatcherKey, Watcher>,
     /// Synced watchers.
@@ -126,8 +126,8 @@ impl Hub {
             fragment_bytes,
             stream_bytes: STREAM_BYTES,
             batch_changes: MAX_BATCH_CHANGES,
-            total: Total::new(HUB_BYTES),
-            long_keys: Total::new(HUB_BYTES / PART_FOR_KEYS),
+            budget: MemoryBudget::new(HUB_BYTES),
+            long_key_budget: MemoryBudget::new(HUB_BYTES / LONG_KEYS_DIVISOR),
             streams: FxHashMap::default(),
             watchers: FxHashMap::default(),
             index: Index::default(),
@@ -157,14 +157,14 @@ impl Hub {
 
     /// Sets the memory budget of all streams, in bytes. Beyond it only streams without queued events get more.
     pub fn limit_total(&mut self, bytes: usize) {
-        self.total.limit = bytes;
-        self.long_keys.limit = bytes / PART_FOR_KEYS;
+        self.budget.limit = bytes;
+        self.long_key_budget.limit = bytes / LONG_KEYS_DIVISOR;
     }
 
     /// Opens a stream.
     pub fn open_stream(&mut self) -> StreamId {
         self.next_key += 1;
-        let stream = Stream::new(&self.total);
+        let stream = Stream::new(&self.budget);
         self.streams.insert(self.next_key, stream);
         self.next_key
     }
@@ -201,15 +201,20 @@ impl Hub {
         let stream = self.streams.get_mut(&stream_id)?;
         let same_id = stream.watchers.get(&r.watch_id);
         let is_taken = same_id.is_some_and(|key| self.holds_ids || self.watchers.contains_key(key));
-        let allowed = validate_create(r, is_taken)
-            .and_then(|keys| Ok((reserve_keys(&keys, &self.total, &self.long_keys)?, keys)));
-        let (held, keys) = match allowed {
-            Ok(allowed) => allowed,
+        let validated = validate_create(r, is_taken).and_then(|keys| {
+            Ok((
+                reserve_keys(&keys, &self.budget, &self.long_key_budget)?,
+                keys,
+            ))
+        });
+        let (reservations, keys) = match validated {
+            Ok(validated) => validated,
             Err(reason) => {
                 self.reject_create(stream_id, reason);
                 return None;
             }
         };
+
         let id = match r.watch_id {
             0 => {
                 while stream.watchers.contains_key(&stream.next_id) {
@@ -220,9 +225,10 @@ impl Hub {
             }
             id => id,
         };
+
         let mut watcher = Watcher::new(stream_id, id, keys, r);
-        watcher.held = held;
-        watcher.synced = r.start_revision == 0 || r.start_revision > self.revision;
+        watcher.held = reservations;
+        watcher.is_synced = r.start_revision == 0 || r.start_revision > self.revision;
         watcher.next = Revision::start(match r.start_revision {
             0 => self.revision + 1,
             start => start,
@@ -233,10 +239,11 @@ impl Hub {
             created: true,
             ..WatchResponse::default()
         });
+
         self.next_key += 1;
         let key = self.next_key;
         stream.watchers.insert(id, key);
-        if watcher.synced {
+        if watcher.is_synced {
             self.index.insert(key, &watcher.interest)
         } else {
             self.unsynced.insert((watcher.next, key));
@@ -294,8 +301,8 @@ impl Hub {
         };
         let mut keys = stream.watchers.values();
         let watchers = &self.watchers;
-        let has_all = |key| watchers.get(key).is_some_and(|w| w.has_all(revision));
-        if !stream.watchers.is_empty() && keys.all(has_all) {
+        let is_up_to_date = |key| watchers.get(key).is_some_and(|w| w.is_up_to_date(revision));
+        if !stream.watchers.is_empty() && keys.all(is_up_to_date) {
             stream.push(WatchResponse {
                 header: header(revision),
                 watch_id: NO_WATCHER,
@@ -315,8 +322,8 @@ impl Hub {
             let Some(watcher) = self.watchers.get_mut(key) else {
                 continue;
             };
-            let was_quiet = std::mem::replace(&mut watcher.quiet, true);
-            if watcher.progress_notify && was_quiet && watcher.has_all(self.revision) {
+            let was_idle = std::mem::replace(&mut watcher.is_idle, true);
+            if watcher.progress_notify && was_idle && watcher.is_up_to_date(self.revision) {
                 idle.push(watcher.id);
             }
         }
@@ -355,9 +362,12 @@ impl Hub {
     /// Publishes a batch without its events. The watchers of keys that it changed read them from history, and all others
     /// stay synced. `revision` is the revision after the batch.
     pub fn publish_in_history(&mut self, changes: &Changes, revision: i64) {
-        let groups = self.index.groups();
-        let affected = groups.filter(|group| group.interest.keys.are_changed_by(changes));
-        let affected = affected.flat_map(|group| &group.watchers).copied();
+        let affected = self
+            .index
+            .groups()
+            .filter(|group| group.interest.keys.are_changed_by(changes))
+            .flat_map(|group| &group.watchers)
+            .copied();
         self.skip_to(revision, affected.collect());
     }
 
@@ -366,14 +376,15 @@ impl Hub {
     pub fn publish(&mut self, events: &[RevisionEvents], revision: i64) -> PublishOutcome {
         // Each watcher gets one response, however many events the batch has for it.
         let mut matched: FxHashMap<InterestKey, Vec<(i64, &Event)>> = FxHashMap::default();
-        for of in events {
-            for event in &of.events {
+        for batch in events {
+            for event in &batch.events {
                 self.index.find(&event.key, |interest| {
                     let found = matched.entry(interest).or_default();
-                    found.push((of.revision, event));
+                    found.push((batch.revision, event));
                 });
             }
         }
+
         let first = events.first().map_or(revision, |events| events.revision);
         self.revision = self.revision.max(revision);
         let mut outcome = PublishOutcome::default();
@@ -424,40 +435,43 @@ impl Hub {
         };
         let interest = Arc::clone(&group.interest);
         let watchers: Vec<WatcherKey> = group.watchers.iter().copied().collect();
-        let since = |next: i64| {
-            let wanted = found.iter().filter(|(at, event)| {
+
+        let batch_since = |next: i64| {
+            let wanted = found.iter().filter(|(revision, event)| {
                 // A watcher of a future revision is already synced, so skip earlier events.
-                *at >= next && interest.wants_kind(event)
+                *revision >= next && interest.wants_kind(event)
             });
             let wanted = wanted.map(|(_, event)| *event).collect();
             Batch::new(Arc::clone(&interest), wanted)
         };
-        let mut whole = since(first);
+
+        let mut shared = batch_since(first);
         for key in watchers {
             let Some(watcher) = self.watchers.get(&key) else {
                 continue;
             };
             let mut own;
             let batch = if watcher.next.main <= first {
-                &mut whole
+                &mut shared
             } else {
-                own = since(watcher.next.main);
+                own = batch_since(watcher.next.main);
                 &mut own
             };
             if batch.events.is_empty() {
                 continue;
             }
+
             let stream = watcher.stream;
             // While the memory budget is exceeded, a whole batch may be far too large for a stream. History is read in
             // smaller pieces.
-            let fits = batch.events.len() == 1 || !self.total.is_full();
-            let has_room = self.has_room(stream, key);
-            if fits && has_room {
-                self.deliver(key, batch.encoded(&self.total), self.revision, false);
+            let is_small_enough = batch.events.len() == 1 || !self.budget.is_full();
+            let has_capacity = self.has_capacity(stream, key);
+            if is_small_enough && has_capacity {
+                self.deliver(key, batch.encoded(&self.budget), self.revision, false);
                 outcome.wake.push(stream);
             } else {
                 self.fall_behind(key, first);
-                outcome.behind |= has_room;
+                outcome.behind |= has_capacity;
             }
         }
     }
@@ -466,7 +480,7 @@ impl Hub {
     /// was disconnected.
     pub fn take(&mut self, stream: StreamId, max_bytes: usize) -> Option<Vec<WatchResponse>> {
         let stream = self.streams.get_mut(&stream)?;
-        if stream.ended {
+        if stream.is_disconnected {
             return None;
         }
         let mut taken = Vec::new();
@@ -497,12 +511,12 @@ impl Hub {
 
     /// Whether the memory budget is exceeded, so that streams with queued events get no more.
     pub fn is_full(&self) -> bool {
-        self.total.is_full()
+        self.budget.is_full()
     }
 
     /// Bytes that all streams hold together, until they are encoded for their connections.
     pub fn held_bytes(&self) -> usize {
-        self.total.held_bytes()
+        self.budget.held_bytes()
     }
 
     /// The hub's metrics.
@@ -522,8 +536,8 @@ impl Hub {
     }
 
     /// Whether a stream can queue more events for one of its watchers.
-    fn has_room(&self, stream: StreamId, key: WatcherKey) -> bool {
-        let limit = if self.total.is_full() {
+    fn has_capacity(&self, stream: StreamId, key: WatcherKey) -> bool {
+        let limit = if self.budget.is_full() {
             1
         } else {
             self.stream_bytes
@@ -537,7 +551,7 @@ impl Hub {
         let Some(watcher) = self.watchers.get_mut(&key) else {
             return;
         };
-        watcher.quiet = false;
+        watcher.is_idle = false;
         let Some(stream) = self.streams.get_mut(&watcher.stream) else {
             return;
         };
@@ -559,7 +573,7 @@ impl Hub {
     /// Marks a watcher as unsynced, so that it reads history from a revision on.
     fn fall_behind(&mut self, key: WatcherKey, from: i64) {
         if let Some(watcher) = self.watchers.get_mut(&key) {
-            watcher.synced = false;
+            watcher.is_synced = false;
             watcher.next = watcher.next.max(Revision::start(from));
             self.index.remove(key, &watcher.interest);
             self.unsynced.insert((watcher.next, key));
@@ -569,7 +583,7 @@ impl Hub {
     /// Drops a watcher.
     fn remove_watcher(&mut self, key: WatcherKey) {
         if let Some(watcher) = self.watchers.remove(&key) {
-            if watcher.synced {
+            if watcher.is_synced {
                 self.index.remove(key, &watcher.interest)
             } else {
                 self.unsynced.remove(&(watcher.next, key));
@@ -580,8 +594,8 @@ impl Hub {
 
 impl Watcher {
     /// Whether it has every event up to `revision`, and does not start after it.
-    fn has_all(&self, revision: i64) -> bool {
-        self.synced && self.start <= revision && self.next.main <= revision + 1
+    fn is_up_to_date(&self, revision: i64) -> bool {
+        self.is_synced && self.start <= revision && self.next.main <= revision + 1
     }
 }
 
@@ -600,13 +614,15 @@ fn validate_create(r: &WatchCreateRequest, is_taken: bool) -> Result<Keys, &'sta
 /// Counts a watcher's keys if they are long, or fails if they exceed the memory budget.
 fn reserve_keys(
     keys: &Keys,
-    total: &Total,
-    long_keys: &Total,
-) -> Result<Option<HeldKeys>, &'static str> {
+    budget: &MemoryBudget,
+    long_key_budget: &MemoryBudget,
+) -> Result<Option<KeyReservations>, &'static str> {
     match keys.byte_len() {
-        ..LONG_KEYS => Ok(None),
-        _ if long_keys.is_full() => Err(TOO_MANY),
-        bytes => Ok(Some([total, long_keys].map(|of| of.count(bytes)))),
+        ..MIN_LONG_KEY_BYTES => Ok(None),
+        _ if long_key_budget.is_full() => Err(TOO_MANY),
+        bytes => Ok(Some(
+            [budget, long_key_budget].map(|budget| budget.count(bytes)),
+        )),
     }
 }
 

@@ -59,7 +59,7 @@ impl Index {
         };
         self.groups.insert(key, group);
         match &interest.keys {
-            Keys::One(one) => self.keys.entry(one.clone()).or_default().push(key),
+            Keys::One(single) => self.keys.entry(single.clone()).or_default().push(key),
             Keys::Range { lower, upper } => {
                 let same_start = self.ranges.entry(lower.clone()).or_default();
                 same_start.push((key, upper.clone()));
@@ -124,11 +124,11 @@ impl Index {
         self.groups.remove(&key);
         self.with_previous -= usize::from(interest.prev_kv);
         match &interest.keys {
-            Keys::One(one) => {
-                if let Some(interests) = self.keys.get_mut(one) {
+            Keys::One(single) => {
+                if let Some(interests) = self.keys.get_mut(single) {
                     interests.retain(|other| *other != key);
                     if interests.is_empty() {
-                        self.keys.remove(one);
+                        self.keys.remove(single);
                     }
                 }
             }

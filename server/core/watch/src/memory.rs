@@ -9,14 +9,14 @@ use proto::framed::Events;
 
 /// The memory that all streams hold together.
 #[derive(Clone, Debug)]
-pub(crate) struct Total {
+pub(crate) struct MemoryBudget {
     /// Bytes in use. Bytes that streams share count once.
     held: Arc<AtomicUsize>,
     /// The memory budget, in bytes.
     pub limit: usize,
 }
 
-impl Total {
+impl MemoryBudget {
     pub fn new(limit: usize) -> Self {
         let held = Arc::default();
         Self { held, limit }
@@ -33,7 +33,7 @@ impl Total {
     /// Counts bytes until the result is dropped.
     pub fn count(&self, bytes: usize) -> Reservation {
         let mut counted = Reservation {
-            total: self.clone(),
+            budget: self.clone(),
             bytes: 0,
         };
         counted.add(bytes);
@@ -50,24 +50,24 @@ impl Total {
 /// Bytes that count until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Reservation {
-    pub total: Total,
+    pub budget: MemoryBudget,
     bytes: usize,
 }
 
 impl Reservation {
     pub fn add(&mut self, bytes: usize) {
-        self.total.held.fetch_add(bytes, Relaxed);
+        self.budget.held.fetch_add(bytes, Relaxed);
         self.bytes += bytes;
     }
 
     pub fn remove(&mut self, bytes: usize) {
-        self.total.held.fetch_sub(bytes, Relaxed);
+        self.budget.held.fetch_sub(bytes, Relaxed);
         self.bytes -= bytes;
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.total.held.fetch_sub(self.bytes, Relaxed);
+        self.budget.held.fetch_sub(self.bytes, Relaxed);
     }
 }

@@ -10,7 +10,7 @@ use proto::framed::{Events, WatchResponse};
 use rustc_hash::FxHashMap;
 
 use crate::{
-    memory::{Reservation, Total},
+    memory::{MemoryBudget, Reservation},
     watcher::WatcherKey,
 };
 
@@ -26,14 +26,14 @@ pub(crate) struct Stream {
     /// too. It takes less memory than an active one.
     pub watchers: FxHashMap<i64, WatcherKey>,
     pub next_id: i64,
-    pub ended: bool,
+    pub is_disconnected: bool,
     queue: VecDeque<WatchResponse>,
     /// Bytes of the events in the queue.
     bytes: usize,
     /// Responses without events in the queue.
-    answers: usize,
+    control_responses: usize,
     /// The queue's memory besides the events.
-    own: Reservation,
+    overhead: Reservation,
     /// The events that watchers have read of revisions that they have not finished.
     collected: FxHashMap<WatcherKey, Vec<Events>>,
     collected_bytes: usize,
@@ -45,15 +45,15 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    pub fn new(total: &Total) -> Self {
+    pub fn new(budget: &MemoryBudget) -> Self {
         Self {
             watchers: FxHashMap::default(),
             next_id: 0,
-            ended: false,
+            is_disconnected: false,
             queue: VecDeque::new(),
             bytes: 0,
-            answers: 0,
-            own: total.count(0),
+            control_responses: 0,
+            overhead: budget.count(0),
             collected: FxHashMap::default(),
             collected_bytes: 0,
             owner: None,
@@ -98,17 +98,17 @@ impl Stream {
         self.release(watcher);
     }
 
-    fn insert(&mut self, at: usize, response: WatchResponse) {
+    fn insert(&mut self, position: usize, response: WatchResponse) {
         self.bytes += event_bytes(&response);
-        self.answers += usize::from(response.events.is_empty());
-        self.own.add(own_bytes(&response));
-        self.queue.insert(at, response);
-        let most = if self.own.total.is_full() {
+        self.control_responses += usize::from(response.events.is_empty());
+        self.overhead.add(overhead_bytes(&response));
+        self.queue.insert(position, response);
+        let limit = if self.overhead.budget.is_full() {
             MAX_RESPONSES_OVER_BUDGET
         } else {
             MAX_RESPONSES
         };
-        self.ended |= self.answers > most;
+        self.is_disconnected |= self.control_responses > limit;
     }
 
     /// Drops a watcher's queued events.
@@ -117,7 +117,7 @@ impl Stream {
             let is_dropped = response.watch_id == watch_id && !response.events.is_empty();
             if is_dropped {
                 self.bytes -= event_bytes(response);
-                self.own.remove(own_bytes(response));
+                self.overhead.remove(overhead_bytes(response));
             }
             !is_dropped
         });
@@ -130,8 +130,8 @@ impl Stream {
         }
         let response = self.queue.pop_front()?;
         self.bytes -= event_bytes(&response);
-        self.answers -= usize::from(response.events.is_empty());
-        self.own.remove(own_bytes(&response));
+        self.control_responses -= usize::from(response.events.is_empty());
+        self.overhead.remove(overhead_bytes(&response));
         Some(response)
     }
 
@@ -183,6 +183,6 @@ pub(crate) fn event_bytes(response: &WatchResponse) -> usize {
 }
 
 /// The size of a response without its events.
-fn own_bytes(response: &WatchResponse) -> usize {
+fn overhead_bytes(response: &WatchResponse) -> usize {
     size_of::<WatchResponse>() + response.cancel_reason.len()
 }

@@ -110,19 +110,22 @@ impl World {
 
     fn take(&mut self, stream: StreamId) -> Vec<WatchResponse> {
         let taken = self.hub.take(stream, usize::MAX).unwrap();
-        let taken = taken.iter().map(Message::encode_to_vec);
         // As the client reads it.
         taken
+            .iter()
+            .map(Message::encode_to_vec)
             .map(|response| WatchResponse::decode(&response[..]).unwrap())
             .collect()
     }
 
     /// Responses in a short form.
-    fn taken(&mut self, stream: StreamId) -> Vec<String> {
+    fn take_outlines(&mut self, stream: StreamId) -> Vec<String> {
         self.take(stream).iter().map(outline).collect()
     }
 }
 
+/// A response as `ID@REVISION`, its flags, and its events. `+a5<2` is a put of key `a` at revision 5 with the previous
+/// version of revision 2, and `-a6` a delete.
 fn outline(r: &WatchResponse) -> String {
     let mut text = format!("{}@{}", r.watch_id, r.header.as_ref().unwrap().revision);
     let flags = [
@@ -135,12 +138,14 @@ fn outline(r: &WatchResponse) -> String {
             text += name;
         }
     }
+
     if r.compact_revision != 0 {
         text += &format!(" compacted {}", r.compact_revision);
     }
     if !r.cancel_reason.is_empty() {
         text += &format!(" ({})", r.cancel_reason);
     }
+
     for event in &r.events {
         let kv = event.kv.as_ref().unwrap();
         let kind = if event.r#type == EventType::Put as i32 {
@@ -165,7 +170,7 @@ fn watch(key: &str, end: &str) -> WatchCreateRequest {
     }
 }
 
-fn from(start_revision: i64, request: WatchCreateRequest) -> WatchCreateRequest {
+fn starting_at(start_revision: i64, request: WatchCreateRequest) -> WatchCreateRequest {
     WatchCreateRequest {
         start_revision,
         ..request
@@ -173,7 +178,7 @@ fn from(start_revision: i64, request: WatchCreateRequest) -> WatchCreateRequest 
 }
 
 #[test]
-fn a_revoked_watcher_is_canceled_once_and_gets_nothing_more() {
+fn revoked_watcher_is_canceled_once() {
     let mut world = World::new();
     let stream = world.hub.open_stream();
     for key in ["a", "b"] {
@@ -186,7 +191,7 @@ fn a_revoked_watcher_is_canceled_once_and_gets_nothing_more() {
     world.put(&["a", "b"], b"y");
     // Go's client also cancels a watcher that the server has canceled.
     world.hub.cancel(stream, 0);
-    let taken = world.taken(stream);
+    let taken = world.take_outlines(stream);
     assert_eq!(
         taken,
         [
@@ -199,18 +204,19 @@ fn a_revoked_watcher_is_canceled_once_and_gets_nothing_more() {
     );
     // The stream's other watchers still get progress responses.
     world.hub.request_progress(stream);
-    assert_eq!(world.taken(stream), ["-1@5"]);
+    assert_eq!(world.take_outlines(stream), ["-1@5"]);
     assert_eq!(world.hub.gauges().watchers, 1);
 }
 
 #[test]
-fn watchers_are_made_and_refused_as_etcd_does() {
+fn create_is_validated_as_in_etcd() {
     let mut world = World::new();
     let stream = world.hub.open_stream();
     let mut check = |request: WatchCreateRequest, expected: &str| {
         world.hub.create(stream, &request);
-        assert_eq!(world.taken(stream), [expected]);
+        assert_eq!(world.take_outlines(stream), [expected]);
     };
+
     check(watch("a", ""), "0@1 created");
     check(watch("", ""), "1@1 created");
     check(
@@ -218,7 +224,7 @@ fn watchers_are_made_and_refused_as_etcd_does() {
         "-1@1 created canceled (mvcc: watcher range is empty)",
     );
     check(
-        from(-1, watch("a", "")),
+        starting_at(-1, watch("a", "")),
         "-1@1 created canceled (etcdserver: mvcc: required revision has been compacted)",
     );
     let seven = WatchCreateRequest {
@@ -231,53 +237,54 @@ fn watchers_are_made_and_refused_as_etcd_does() {
         "-1@1 created canceled (mvcc: duplicate watch ID provided on the WatchStream)",
     );
     check(watch("a", "\0"), "2@1 created");
+
     world.hub.cancel(stream, 7);
     world.hub.cancel(stream, 7);
-    assert_eq!(world.taken(stream), ["7@1 canceled"]);
+    assert_eq!(world.take_outlines(stream), ["7@1 canceled"]);
 }
 
 #[test]
-fn long_keys_leave_room_for_events() {
+fn long_keys_use_half_the_budget() {
     let mut world = World::new();
     world.hub.limit_total(10_000);
     let stream = world.hub.open_stream();
     let long = watch(&"k".repeat(3000), "");
     for expected in ["0@1 created", "1@1 created"] {
         world.hub.create(stream, &long);
-        assert_eq!(world.taken(stream), [expected]);
+        assert_eq!(world.take_outlines(stream), [expected]);
     }
     let refused = "-1@1 created canceled (etcdserver: too many requests)";
     world.hub.create(stream, &long);
-    assert_eq!(world.taken(stream), [refused]);
+    assert_eq!(world.take_outlines(stream), [refused]);
     world.hub.create(stream, &watch("a", ""));
-    assert_eq!(world.taken(stream), ["2@1 created"]);
+    assert_eq!(world.take_outlines(stream), ["2@1 created"]);
     assert!(!world.hub.is_full());
     // Canceling a watcher frees its memory for others.
     world.hub.cancel(stream, 0);
     world.hub.create(stream, &long);
-    assert_eq!(world.taken(stream), ["0@1 canceled", "3@1 created"]);
+    assert_eq!(world.take_outlines(stream), ["0@1 canceled", "3@1 created"]);
     world.hub.close_stream(stream);
     assert_eq!(world.hub.held_bytes(), 0);
 }
 
 #[test]
-fn falling_behind_because_of_the_memory_budget_is_reported_at_once() {
+fn falling_behind_over_budget_is_reported() {
     let mut world = World::new();
     world.hub.limit_total(1000);
     let [stuck, read] = ["z", "a"].map(|key| {
         let stream = world.hub.open_stream();
         world.hub.create(stream, &watch(key, "zz"));
-        world.taken(stream);
+        world.take_outlines(stream);
         stream
     });
     assert_eq!(world.put(&["z"], &[0; 2000]), [stuck, read]);
     assert!(world.hub.is_full());
-    world.taken(read);
+    world.take_outlines(read);
     // It must be reported now: the stream is not woken, so no later `take` would notice that it is behind.
     assert!(world.put(&["a", "b"], b"v").is_empty());
     assert!(world.outcome.behind);
     world.catch_up();
-    assert_eq!(world.taken(read), ["0@4 +a3 +b4"]);
+    assert_eq!(world.take_outlines(read), ["0@4 +a3 +b4"]);
 }
 
 #[test]
@@ -298,16 +305,18 @@ fn events_reach_matching_watchers() {
             prev_kv: true,
             ..watch("a", "")
         },
-        from(4, watch("a", "")),
+        starting_at(4, watch("a", "")),
     ];
+
     for request in requests {
         world.hub.create(stream, &request);
     }
     world.take(stream);
+
     assert_eq!(world.put(&["a"], b"1"), [stream]);
     world.put(&["b", "c", "a"], b"2");
     world.delete("a");
-    let mut taken = world.taken(stream);
+    let mut taken = world.take_outlines(stream);
     taken.sort();
     assert_eq!(
         taken,
@@ -332,26 +341,28 @@ fn events_reach_matching_watchers() {
 }
 
 #[test]
-fn the_past_is_caught_up_with_and_the_compacted_past_is_not() {
+fn watchers_catch_up_unless_compacted() {
     let mut world = World::new();
     let stream = world.hub.open_stream();
     for value in [b"1", b"2", b"3", b"4"] {
         world.put(&["a"], value);
     }
-    world.hub.create(stream, &from(3, watch("a", "")));
-    world.hub.create(stream, &from(1, watch("x", "")));
+
+    world.hub.create(stream, &starting_at(3, watch("a", "")));
+    world.hub.create(stream, &starting_at(1, watch("x", "")));
     world.hub.request_progress(stream);
     world.catch_up();
     world.hub.request_progress(stream);
     world.put(&["a"], b"5");
-    let taken = world.taken(stream);
+    let taken = world.take_outlines(stream);
     assert_eq!(taken[..2], ["0@5 created", "1@5 created"]);
     assert_eq!(taken[taken.len() - 2..], ["-1@5", "0@6 +a6"]);
+
     world.compact(5);
-    world.hub.create(stream, &from(5, watch("a", "")));
-    world.hub.create(stream, &from(4, watch("a", "")));
+    world.hub.create(stream, &starting_at(5, watch("a", "")));
+    world.hub.create(stream, &starting_at(4, watch("a", "")));
     world.catch_up();
-    let mut taken = world.taken(stream);
+    let mut taken = world.take_outlines(stream);
     taken.sort();
     assert_eq!(
         taken,
@@ -362,40 +373,44 @@ fn the_past_is_caught_up_with_and_the_compacted_past_is_not() {
             "3@6 created"
         ]
     );
+
     assert_eq!(world.hub.gauges().watchers, 4);
     world.hub.close_stream(stream);
     assert_eq!(world.hub.gauges().watchers, 0);
 }
 
 #[test]
-fn what_a_replaced_store_went_past_is_read_from_history() {
+fn watchers_read_history_after_snapshot() {
     let mut world = World::new();
     let stream = world.hub.open_stream();
     world.put(&["a"], b"1");
     for request in [
         watch("a", ""),
         watch("b", ""),
-        from(6, watch("a", "")),
-        from(90, watch("a", "")),
-        from(2, watch("a", "")),
+        starting_at(6, watch("a", "")),
+        starting_at(90, watch("a", "")),
+        starting_at(2, watch("a", "")),
     ] {
         world.hub.create(stream, &request);
     }
-    world.taken(stream);
+    world.take_outlines(stream);
     // What another member applied.
-    let apart = Hub::new(1, 1 << 20);
-    let hub = std::mem::replace(&mut world.hub, apart);
+    let other_hub = Hub::new(1, 1 << 20);
+    let hub = std::mem::replace(&mut world.hub, other_hub);
     world.put(&["a", "x", "a", "a"], b"2");
     world.hub = hub;
     world.hub.resync_after_snapshot(6);
     assert!(world.hub.is_behind());
     world.hub.request_progress(stream);
-    assert!(world.taken(stream).is_empty(), "progress overtook events");
+    assert!(
+        world.take_outlines(stream).is_empty(),
+        "progress overtook events"
+    );
     world.catch_up();
     world.hub.resync_after_snapshot(6);
     assert!(!world.hub.is_behind());
     world.put(&["a"], b"3");
-    let mut taken = world.taken(stream);
+    let mut taken = world.take_outlines(stream);
     taken.sort();
     assert_eq!(
         taken,
@@ -417,14 +432,14 @@ fn what_a_replaced_store_went_past_is_read_from_history() {
     world.hub = hub;
     world.hub.resync_after_snapshot(10);
     world.catch_up();
-    let mut taken = world.taken(stream);
+    let mut taken = world.take_outlines(stream);
     taken.sort();
-    let gone = [0, 1, 2, 4].map(|id| format!("{id}@0 canceled compacted 9"));
-    assert_eq!(taken, gone);
+    let canceled = [0, 1, 2, 4].map(|id| format!("{id}@0 canceled compacted 9"));
+    assert_eq!(taken, canceled);
 }
 
 #[test]
-fn progress_is_sent_to_idle_watchers_that_requested_it() {
+fn idle_watchers_get_requested_progress() {
     let mut world = World::new();
     let stream = world.hub.open_stream();
     world.hub.create(
@@ -434,73 +449,76 @@ fn progress_is_sent_to_idle_watchers_that_requested_it() {
             ..watch("a", "")
         },
     );
-    world.hub.create(stream, &from(9, watch("b", "")));
+    world.hub.create(stream, &starting_at(9, watch("b", "")));
     world.take(stream);
     world.hub.notify_progress(stream);
-    assert_eq!(world.taken(stream), ["0@1"]);
+    assert_eq!(world.take_outlines(stream), ["0@1"]);
     world.put(&["a"], b"1");
     world.hub.notify_progress(stream);
-    assert_eq!(world.taken(stream), ["0@2 +a2"]);
+    assert_eq!(world.take_outlines(stream), ["0@2 +a2"]);
     world.hub.notify_progress(stream);
-    assert_eq!(world.taken(stream), ["0@2"]);
+    assert_eq!(world.take_outlines(stream), ["0@2"]);
     // A watcher of a future revision blocks the progress response of the whole stream.
     world.hub.request_progress(stream);
-    assert!(world.taken(stream).is_empty());
+    assert!(world.take_outlines(stream).is_empty());
     world.hub.cancel(stream, 1);
     world.hub.request_progress(stream);
-    assert_eq!(world.taken(stream), ["1@2 canceled", "-1@2"]);
+    assert_eq!(world.take_outlines(stream), ["1@2 canceled", "-1@2"]);
 }
 
 #[test]
-fn progress_begins_where_a_watcher_does() {
+fn progress_waits_for_start_revision() {
     let mut world = World::new();
     let stream = world.hub.open_stream();
     let next = WatchCreateRequest {
         progress_notify: true,
-        ..from(2, watch("a", ""))
+        ..starting_at(2, watch("a", ""))
     };
     world.hub.create(stream, &next);
     world.take(stream);
     world.hub.notify_progress(stream);
     world.hub.request_progress(stream);
-    assert!(world.taken(stream).is_empty());
+    assert!(world.take_outlines(stream).is_empty());
     world.put(&["b"], b"");
     world.hub.notify_progress(stream);
     world.hub.request_progress(stream);
-    assert_eq!(world.taken(stream), ["0@2", "-1@2"]);
+    assert_eq!(world.take_outlines(stream), ["0@2", "-1@2"]);
 }
 
 #[test]
-fn a_watcher_that_compaction_ended_is_there_until_it_is_canceled() {
+fn compacted_watcher_stays_until_canceled() {
     let mut world = World::new();
     let stream = world.hub.open_stream();
     world.put(&["a", "a", "a"], b"");
     world.compact(3);
-    let seventh = |start| WatchCreateRequest {
+    let watcher_7 = |start| WatchCreateRequest {
         watch_id: 7,
-        ..from(start, watch("a", ""))
+        ..starting_at(start, watch("a", ""))
     };
-    let over = ["7@4 created", "7@0 canceled compacted 3"];
-    world.hub.create(stream, &seventh(2));
+    let compacted = ["7@4 created", "7@0 canceled compacted 3"];
+
+    world.hub.create(stream, &watcher_7(2));
     world.catch_up();
-    assert_eq!(world.taken(stream), over);
+    assert_eq!(world.take_outlines(stream), compacted);
     // As the simulator's clients do.
-    world.hub.create(stream, &seventh(2));
+    world.hub.create(stream, &watcher_7(2));
     world.catch_up();
-    assert_eq!(world.taken(stream), over);
+    assert_eq!(world.take_outlines(stream), compacted);
+
     world.hub.hold_ids();
-    world.hub.create(stream, &seventh(4));
+    world.hub.create(stream, &watcher_7(4));
     let duplicate = "-1@4 created canceled (mvcc: duplicate watch ID provided on the WatchStream)";
-    assert_eq!(world.taken(stream), [duplicate]);
+    assert_eq!(world.take_outlines(stream), [duplicate]);
     world.hub.request_progress(stream);
-    assert!(world.taken(stream).is_empty());
+    assert!(world.take_outlines(stream).is_empty());
     assert_eq!(world.hub.gauges().watchers, 1);
+
     world.hub.cancel(stream, 7);
     world.hub.cancel(stream, 7);
-    assert_eq!(world.taken(stream), ["7@4 canceled"]);
+    assert_eq!(world.take_outlines(stream), ["7@4 canceled"]);
     assert_eq!(world.hub.gauges().watchers, 0);
-    world.hub.create(stream, &seventh(5));
-    assert_eq!(world.taken(stream), ["7@4 created"]);
+    world.hub.create(stream, &watcher_7(5));
+    assert_eq!(world.take_outlines(stream), ["7@4 created"]);
 }
 
 #[test]
@@ -517,15 +535,64 @@ fn large_responses_are_fragmented_on_request() {
     );
     world.take(stream);
     world.put(&["a", "b", "c", "d", "e"], &[7; 1000]);
-    let taken = world.taken(stream);
+    let taken = world.take_outlines(stream);
     assert_eq!(
         taken,
         ["0@6 fragment +a2 +b3", "0@6 fragment +c4 +d5", "0@6 +e6"]
     );
 }
 
+/// A watcher of a random range, start revision and filters.
+fn random_watch(rng: &mut StdRng, watch_id: i64, revision: i64) -> WatchCreateRequest {
+    let start = rng.random_range(0..revision + 5);
+    let key = format!("k{}", rng.random_range(0..5));
+    let end = ["", "\0", "k9"][rng.random_range(0..3)];
+    WatchCreateRequest {
+        watch_id,
+        prev_kv: rng.random(),
+        filters: [FilterType::Noput, FilterType::Nodelete]
+            .iter()
+            .filter(|_| rng.random_bool(0.2))
+            .map(|filter| *filter as i32)
+            .collect(),
+        fragment: rng.random(),
+        ..starting_at(start, watch(&key, end))
+    }
+}
+
+/// The events of `history` that a watcher must get from revision `start` on.
+fn expected_events(
+    history: &[RevisionEvents],
+    request: &WatchCreateRequest,
+    start: i64,
+) -> Vec<mvccpb::Event> {
+    let keys = crate::watcher::Keys::of(request).unwrap();
+    let decode = |kv: &Bytes| mvccpb::KeyValue::decode(&kv[..]).unwrap();
+    let events = history
+        .iter()
+        .filter(|batch| batch.revision >= start)
+        .flat_map(|batch| &batch.events)
+        .filter(|event| keys.contains(&event.key));
+
+    let mut expected = Vec::new();
+    for event in events {
+        let (kind, filter) = match event.kind {
+            EventKind::Put { .. } => (EventType::Put, FilterType::Noput),
+            EventKind::Delete => (EventType::Delete, FilterType::Nodelete),
+        };
+        if !request.filters.contains(&(filter as i32)) {
+            expected.push(mvccpb::Event {
+                r#type: kind as i32,
+                kv: Some(decode(&event.kv)),
+                prev_kv: event.prev.as_ref().filter(|_| request.prev_kv).map(decode),
+            });
+        }
+    }
+    expected
+}
+
 #[test]
-fn every_watcher_sees_its_events_once_and_in_order() {
+fn watchers_get_events_once_and_in_order() {
     let mut fell_behind = 0;
     for seed in 0..30 {
         let mut rng = StdRng::seed_from_u64(seed);
@@ -538,35 +605,25 @@ fn every_watcher_sees_its_events_once_and_in_order() {
                 let revision = response.header.as_ref().unwrap().revision;
                 for event in response.events {
                     assert!(event.kv.as_ref().unwrap().mod_revision <= revision);
-                    let of = seen.entry((stream, response.watch_id)).or_default();
-                    of.push(event);
+                    seen.entry((stream, response.watch_id))
+                        .or_default()
+                        .push(event);
                 }
             }
         };
+
         for step in 0..300 {
             let stream = streams[rng.random_range(0..streams.len())];
             match rng.random_range(0..10) {
                 0 if wanted.len() < 30 => {
                     let revision = world.view().revision();
-                    let start = rng.random_range(0..revision + 5);
-                    let id = step + 1;
-                    let key = format!("k{}", rng.random_range(0..5));
-                    let end = ["", "\0", "k9"][rng.random_range(0..3)];
-                    let filters = [FilterType::Noput, FilterType::Nodelete];
-                    let request = WatchCreateRequest {
-                        watch_id: id,
-                        prev_kv: rng.random(),
-                        filters: filters
-                            .iter()
-                            .filter(|_| rng.random_bool(0.2))
-                            .map(|filter| *filter as i32)
-                            .collect(),
-                        fragment: rng.random(),
-                        ..from(start, watch(&key, end))
-                    };
+                    let request = random_watch(&mut rng, step + 1, revision);
                     world.hub.create(stream, &request);
-                    let start = if start == 0 { revision + 1 } else { start };
-                    wanted.insert((stream, id), (request, start));
+                    let start = match request.start_revision {
+                        0 => revision + 1,
+                        start => start,
+                    };
+                    wanted.insert((stream, request.watch_id), (request, start));
                 }
                 1 | 2 => collect(&mut world, stream, &mut seen),
                 3 => {
@@ -586,6 +643,8 @@ fn every_watcher_sees_its_events_once_and_in_order() {
                 }
             }
         }
+
+        // Let every watcher catch up.
         loop {
             for stream in &streams {
                 collect(&mut world, *stream, &mut seen);
@@ -596,26 +655,9 @@ fn every_watcher_sees_its_events_once_and_in_order() {
             let view = world.view();
             world.hub.catch_up(&view, 1 << 20).unwrap();
         }
+
         for (watcher, (request, start)) in wanted {
-            let keys = crate::watcher::Keys::of(&request).unwrap();
-            let mut expected = Vec::new();
-            for of in world.events.iter().filter(|of| of.revision >= start) {
-                for event in of.events.iter().filter(|event| keys.contains(&event.key)) {
-                    let (kind, filter) = match event.kind {
-                        EventKind::Put { .. } => (EventType::Put, FilterType::Noput),
-                        EventKind::Delete => (EventType::Delete, FilterType::Nodelete),
-                    };
-                    if request.filters.contains(&(filter as i32)) {
-                        continue;
-                    }
-                    let decode = |kv: &Bytes| mvccpb::KeyValue::decode(&kv[..]).unwrap();
-                    expected.push(mvccpb::Event {
-                        r#type: kind as i32,
-                        kv: Some(decode(&event.kv)),
-                        prev_kv: event.prev.as_ref().filter(|_| request.prev_kv).map(decode),
-                    });
-                }
-            }
+            let expected = expected_events(&world.events, &request, start);
             let seen = seen.remove(&watcher).unwrap_or_default();
             // Not assert_eq: values are long.
             assert!(
@@ -630,7 +672,7 @@ fn every_watcher_sees_its_events_once_and_in_order() {
 }
 
 #[test]
-fn an_unread_stream_holds_a_bounded_amount() {
+fn unread_stream_memory_is_bounded() {
     let mut world = World::new();
     let stream = world.hub.open_stream();
     world.hub.create(stream, &watch("", "\0"));
@@ -644,13 +686,13 @@ fn an_unread_stream_holds_a_bounded_amount() {
     assert!(world.hub.is_behind());
     for _ in 0..200_000 {
         world.hub.cancel(stream, 5);
-        world.hub.create(stream, &from(-1, watch("a", "")));
+        world.hub.create(stream, &starting_at(-1, watch("a", "")));
     }
     assert!(world.hub.take(stream, 1).is_none());
 }
 
 #[test]
-fn many_unread_streams_hold_a_bounded_amount_together() {
+fn memory_of_many_unread_streams_is_bounded() {
     const LIMIT: usize = 10 << 20;
     const VALUE: usize = 1 << 20;
     let mut world = World::new();
@@ -658,34 +700,40 @@ fn many_unread_streams_hold_a_bounded_amount_together() {
     let watched = |world: &mut World, end: &str| {
         let stream = world.hub.open_stream();
         world.hub.create(stream, &watch("k", end));
-        world.taken(stream);
+        world.take_outlines(stream);
         stream
     };
+
     // Watchers of the same keys share the bytes.
-    let alike: Vec<StreamId> = (0..100).map(|_| watched(&mut world, "")).collect();
-    let apart: Vec<StreamId> = (0..5)
+    let sharing: Vec<StreamId> = (0..100).map(|_| watched(&mut world, "")).collect();
+    let separate: Vec<StreamId> = (0..5)
         .map(|n| watched(&mut world, &format!("l{n}")))
         .collect();
     let read = watched(&mut world, "");
+
     for revision in 2..20 {
         world.put(&["k"], &vec![0; VALUE]);
         world.catch_up();
         // A client that reads misses nothing.
         let expected = format!("0@{revision} +k{revision}");
-        assert_eq!(world.taken(read), [expected], "{revision}");
+        assert_eq!(world.take_outlines(read), [expected], "{revision}");
         let held = world.hub.held_bytes();
         assert!(held < LIMIT + 6 * (VALUE + 1000), "{held} at {revision}");
     }
+
     // Responses without events are limited too.
     for _ in 0..2000 {
-        world.hub.create(apart[0], &from(-1, watch("a", "")));
+        world
+            .hub
+            .create(separate[0], &starting_at(-1, watch("a", "")));
     }
-    assert!(world.hub.take(apart[0], 1).is_none());
-    for stream in alike.into_iter().chain(apart) {
+    assert!(world.hub.take(separate[0], 1).is_none());
+
+    for stream in sharing.into_iter().chain(separate) {
         world.hub.close_stream(stream);
     }
     assert_eq!(world.hub.held_bytes(), 0);
     world.put(&["k"], b"");
     world.put(&["k"], b"");
-    assert_eq!(world.taken(read).len(), 2);
+    assert_eq!(world.take_outlines(read).len(), 2);
 }

@@ -16,7 +16,7 @@ use crate::{hub::StreamId, memory::Reservation};
 pub(crate) type WatcherKey = u64;
 
 /// Counts a watcher's long keys until it is dropped, toward both the total budget and the budget for long keys.
-pub(crate) type HeldKeys = [Reservation; 2];
+pub(crate) type KeyReservations = [Reservation; 2];
 
 /// The keys that a watcher watches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -50,11 +50,11 @@ pub(crate) struct Watcher {
     /// Its stream has every wanted event before this place. Only an unsynced watcher can be within a revision.
     pub next: Revision,
     /// Whether it gets events as they are published. Otherwise it reads history.
-    pub synced: bool,
+    pub is_synced: bool,
     /// Whether it got no event since the last progress tick.
-    pub quiet: bool,
+    pub is_idle: bool,
     /// Counts its keys toward the memory budget, if they are long.
-    pub held: Option<HeldKeys>,
+    pub held: Option<KeyReservations>,
 }
 
 impl Keys {
@@ -80,7 +80,7 @@ impl Keys {
     /// The length of the keys, in bytes.
     pub fn byte_len(&self) -> usize {
         match self {
-            Self::One(one) => one.len(),
+            Self::One(key) => key.len(),
             Self::Range { lower, upper } => lower.len() + upper.as_ref().map_or(0, Bytes::len),
         }
     }
@@ -88,7 +88,7 @@ impl Keys {
     /// Whether a batch changed any of them.
     pub fn are_changed_by(&self, changes: &Changes) -> bool {
         match self {
-            Self::One(one) => changes.touches(one, Some(&[one, &[0][..]].concat())),
+            Self::One(key) => changes.touches(key, Some(&[key, &[0][..]].concat())),
             Self::Range { lower, upper } => changes.touches(lower, upper.as_deref()),
         }
     }
@@ -101,7 +101,7 @@ impl Keys {
 
     pub fn contains(&self, key: &Bytes) -> bool {
         match self {
-            Self::One(one) => one == key,
+            Self::One(watched) => watched == key,
             Self::Range { lower, upper } => {
                 key >= lower && upper.as_ref().is_none_or(|upper| key < upper)
             }
@@ -165,8 +165,8 @@ impl Watcher {
             fragment: r.fragment,
             start: r.start_revision,
             next: Revision::NONE,
-            synced: true,
-            quiet: true,
+            is_synced: true,
+            is_idle: true,
             held: None,
         }
     }

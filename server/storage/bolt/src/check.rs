@@ -33,20 +33,22 @@ impl<R: ReadAt> Database<R> {
     /// detected.
     pub fn check(&self) -> Result<(), Error> {
         let pages = self.meta().high_water;
-        let mut used = Marks::new(pages);
+        let mut used = PageBitmap::new(pages);
         used.set(0, META_PAGES);
         let free = match self.meta().freelist {
             NO_FREELIST => None,
             freelist => Some(self.free_pages(freelist, &mut used)?),
         };
-        let mut seen = |node: &Node| match used.set(node.page(), node.pages()) {
+
+        let mut visit = |node: &Node| match used.set(node.page(), node.pages()) {
             None => Ok(()),
             Some(twice) => Err(Error::damaged(twice, "is in use in two places")),
         };
-        let mut root = self.root(&mut seen)?;
-        while let Some(row) = root.next(&mut seen)? {
-            self.check_bucket(&row, bucket_of_root(&row)?, 0, &mut seen)?;
+        let mut root = self.root(&mut visit)?;
+        while let Some(row) = root.next(&mut visit)? {
+            self.check_bucket(&row, bucket_of_root(&row)?, 0, &mut visit)?;
         }
+
         let Some(free) = free else {
             return Ok(());
         };
@@ -68,10 +70,10 @@ impl<R: ReadAt> Database<R> {
         row: &Row,
         header: BucketHeader,
         nested: usize,
-        seen: &mut impl FnMut(&Node) -> Result<(), Error>,
+        visit: &mut impl FnMut(&Node) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let mut walk = Walk::new(self, row, header, seen)?;
-        while let Some(row) = walk.next(seen)? {
+        let mut walk = Walk::new(self, row, header, visit)?;
+        while let Some(row) = walk.next(visit)? {
             if !row.is_bucket {
                 continue;
             }
@@ -80,45 +82,47 @@ impl<R: ReadAt> Database<R> {
                 let problem = format!("bucket {name} is in {MAX_NESTED} others");
                 return Err(Error::Unsupported(problem));
             }
-            self.check_bucket(&row, bucket_of_root(&row)?, nested + 1, seen)?;
+            self.check_bucket(&row, bucket_of_root(&row)?, nested + 1, visit)?;
         }
         Ok(())
     }
 
     /// The pages in the freelist, which lies at `page`.
-    fn free_pages(&self, page: u64, used: &mut Marks) -> Result<Marks, Error> {
-        let wrong = |problem: String| Err(Error::damaged(page, problem));
-        let mut begin = [0; HEADER + ID as usize];
-        self.read(page, 0, &mut begin)?;
-        let header = self.header(page, &begin)?;
+    fn free_pages(&self, page: u64, used: &mut PageBitmap) -> Result<PageBitmap, Error> {
+        let damaged = |problem: String| Err(Error::damaged(page, problem));
+        let mut head = [0; HEADER + ID as usize];
+        self.read(page, 0, &mut head)?;
+        let header = self.header(page, &head)?;
         if header.kind != FREELIST_PAGE {
-            return wrong(format!("is no freelist, its kind is {:#x}", header.kind));
+            return damaged(format!("is no freelist, its kind is {:#x}", header.kind));
         }
         let pages = 1 + u64::from(header.overflow);
-        if let Some(twice) = used.set(page, pages) {
-            return Err(Error::damaged(twice, "is in use in two places"));
+        if let Some(duplicate) = used.set(page, pages) {
+            return Err(Error::damaged(duplicate, "is in use in two places"));
         }
-        let (count, at) = match header.count {
-            LONG_FREELIST => ((&begin[HEADER..]).get_u64_le(), HEADER as u64 + ID),
+
+        let (count, offset) = match header.count {
+            LONG_FREELIST => ((&head[HEADER..]).get_u64_le(), HEADER as u64 + ID),
             count => (u64::from(count), HEADER as u64),
         };
-        let room = (pages * self.page_bytes() as u64 - at) / ID;
-        if count > room {
-            return wrong(format!("has no room for {count} page numbers"));
+        let capacity = (pages * self.page_bytes() as u64 - offset) / ID;
+        if count > capacity {
+            return damaged(format!("has no room for {count} page numbers"));
         }
-        let mut free = Marks::new(self.meta().high_water);
+
+        let mut free = PageBitmap::new(self.meta().high_water);
         let mut chunk = Vec::new();
         let mut done = 0;
         while done < count {
             let next = (count - done).min(FREELIST_CHUNK);
             chunk.resize((next * ID) as usize, 0);
-            self.read(page, at + done * ID, &mut chunk)?;
+            self.read(page, offset + done * ID, &mut chunk)?;
             let mut ids = chunk.as_slice();
             while ids.has_remaining() {
                 let id = ids.get_u64_le();
                 self.check_in_bounds(page, "entry", id, 1)?;
                 if free.set(id, 1).is_some() {
-                    return wrong(format!("names page {id} twice"));
+                    return damaged(format!("names page {id} twice"));
                 }
             }
             done += next;
@@ -128,9 +132,9 @@ impl<R: ReadAt> Database<R> {
 }
 
 /// One bit for each page.
-struct Marks(Vec<u64>);
+struct PageBitmap(Vec<u64>);
 
-impl Marks {
+impl PageBitmap {
     fn new(pages: u64) -> Self {
         // The file really has this many pages, so the allocation is a small fraction of its size.
         Self(vec![0; pages.div_ceil(64) as usize])
@@ -138,16 +142,16 @@ impl Marks {
 
     /// Marks pages, and returns one that was already marked, if any. They must be within the file.
     fn set(&mut self, first: u64, pages: u64) -> Option<u64> {
-        let mut before = None;
+        let mut duplicate = None;
         for page in first..first + pages {
             let word = &mut self.0[(page / 64) as usize];
             let bit = 1 << (page % 64);
             if *word & bit != 0 {
-                before = before.or(Some(page));
+                duplicate = duplicate.or(Some(page));
             }
             *word |= bit;
         }
-        before
+        duplicate
     }
 
     fn get(&self, page: u64) -> bool {

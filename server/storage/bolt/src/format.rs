@@ -143,18 +143,22 @@ impl Meta {
         let Some(all) = bytes.get(..META) else {
             return Err("too short".to_owned());
         };
-        let (mut fields, mut sum) = all.split_at(CHECKSUM_AT);
-        let (found, wanted) = (sum.get_u64_le(), checksum(fields));
-        let (magic, version) = (fields.get_u32_le(), fields.get_u32_le());
+
+        let (mut fields, mut trailer) = all.split_at(CHECKSUM_AT);
+        let stored = trailer.get_u64_le();
+        let computed = checksum(fields);
+        let magic = fields.get_u32_le();
+        let version = fields.get_u32_le();
         if magic != MAGIC {
             return Err(format!("magic number {magic:#x}"));
         }
         if version != VERSION {
             return Err(format!("version {version}, only {VERSION} is known"));
         }
-        if found != wanted {
+        if stored != computed {
             return Err("its checksum does not fit".to_owned());
         }
+
         let page_bytes = fields.get_u32_le();
         let known = MIN_PAGE_BYTES..=MAX_PAGE_BYTES;
         if !page_bytes.is_power_of_two() || !known.contains(&u64::from(page_bytes)) {

@@ -43,9 +43,9 @@ struct Element {
 }
 
 impl Element {
-    /// Reads the element at `at`, which must be in bounds.
-    fn get(header: &PageHeader, bytes: &[u8], at: usize) -> Self {
-        let mut bytes = &bytes[at..at + ELEMENT];
+    /// Reads the element at `offset`, which must be in bounds.
+    fn get(header: &PageHeader, bytes: &[u8], offset: usize) -> Self {
+        let mut bytes = &bytes[offset..offset + ELEMENT];
         if header.kind == LEAF_PAGE {
             Self {
                 flags: bytes.get_u32_le(),
@@ -81,22 +81,22 @@ pub(crate) fn data_end(
 ) -> Result<u64, Error> {
     let mut end = elements_end(header) as u64;
     for i in 0..usize::from(header.count) {
-        let wrong = |problem: String| Err(Error::damaged(page, format!("element {i} {problem}")));
-        let at = HEADER + ELEMENT * i;
-        let element = Element::get(header, head, at);
+        let damaged = |problem: String| Err(Error::damaged(page, format!("element {i} {problem}")));
+        let offset = HEADER + ELEMENT * i;
+        let element = Element::get(header, head, offset);
         if element.flags & !BUCKET != 0 {
-            return wrong(format!("has the unknown flags {:#x}", element.flags));
+            return damaged(format!("has the unknown flags {:#x}", element.flags));
         }
         if element.key == 0 || element.key as usize > MAX_KEY_BYTES {
-            return wrong(format!("has a key of {} bytes", element.key));
+            return damaged(format!("has a key of {} bytes", element.key));
         }
-        if at as u64 + u64::from(element.position) != end {
-            return wrong("does not point to the end of the one before".to_owned());
+        if offset as u64 + u64::from(element.position) != end {
+            return damaged("does not point to the end of the one before".to_owned());
         }
         let row = u64::from(element.key) + u64::from(element.value);
         let reach = u64::from(element.position) + row;
         if reach > MAX_ROW_BYTES as u64 || row > span - end {
-            return wrong(format!("of {row} bytes reaches beyond the page"));
+            return damaged(format!("of {row} bytes reaches beyond the page"));
         }
         end += row;
     }
@@ -108,9 +108,11 @@ impl Node {
     pub(crate) fn new(page: u64, header: PageHeader, data: Bytes) -> Result<Self, Error> {
         let node = Self { page, header, data };
         for i in 1..node.count() {
-            let (before, key) = (node.key_bytes(i - 1), node.key_bytes(i));
+            let before = node.key_bytes(i - 1);
+            let key = node.key_bytes(i);
             if before >= key {
-                let (before, key) = (format_key(before), format_key(key));
+                let before = format_key(before);
+                let key = format_key(key);
                 let problem = format!("key {key} of element {i} is not behind {before}");
                 return Err(Error::damaged(page, problem));
             }
@@ -149,20 +151,20 @@ impl Node {
     }
 
     fn element(&self, i: usize) -> (Element, usize) {
-        let at = HEADER + ELEMENT * i;
-        let element = Element::get(&self.header, &self.data, at);
-        (element, at + element.position as usize)
+        let offset = HEADER + ELEMENT * i;
+        let element = Element::get(&self.header, &self.data, offset);
+        (element, offset + element.position as usize)
     }
 
     fn key_bytes(&self, i: usize) -> &[u8] {
-        let (element, at) = self.element(i);
-        &self.data[at..at + element.key as usize]
+        let (element, offset) = self.element(i);
+        &self.data[offset..offset + element.key as usize]
     }
 
     /// The key of element `i`. Here and in the following methods, `i` must be below the count.
     pub(crate) fn key(&self, i: usize) -> Bytes {
-        let (element, at) = self.element(i);
-        self.data.slice(at..at + element.key as usize)
+        let (element, offset) = self.element(i);
+        self.data.slice(offset..offset + element.key as usize)
     }
 
     /// The page that element `i` of a branch points to.
@@ -172,10 +174,10 @@ impl Node {
 
     /// Row `i` of a leaf.
     pub(crate) fn row(&self, i: usize) -> Row {
-        let (element, at) = self.element(i);
-        let value = at + element.key as usize;
+        let (element, offset) = self.element(i);
+        let value = offset + element.key as usize;
         Row {
-            key: self.data.slice(at..value),
+            key: self.data.slice(offset..value),
             value: self.data.slice(value..value + element.value as usize),
             is_bucket: element.flags & BUCKET != 0,
             page: self.page,
@@ -187,7 +189,8 @@ impl Node {
         let Some(last) = self.count().checked_sub(1) else {
             return Err(Error::damaged(self.page, "is empty, and no root"));
         };
-        let (first, last) = (self.key_bytes(0), self.key_bytes(last));
+        let first = self.key_bytes(0);
+        let last = self.key_bytes(last);
         if first < low {
             let problem = format!(
                 "its first key {} is before {}, with which its branch names it",
@@ -198,7 +201,8 @@ impl Node {
         }
         match high {
             Some(high) if last >= high => {
-                let (last, high) = (format_key(last), format_key(high));
+                let last = format_key(last);
+                let high = format_key(high);
                 let problem = format!("its last key {last} is not before {high}, the next page's");
                 Err(Error::damaged(self.page, problem))
             }

@@ -103,8 +103,7 @@ impl<R: ReadAt> Database<R> {
             .file_bytes()
             .map_err(Error::io("see the file's length"))?;
         let meta = newest_meta(&file, found)?;
-        let needed = meta.high_water.checked_mul(u64::from(meta.page_bytes));
-        let needed = needed.unwrap_or(u64::MAX);
+        let needed = meta.high_water.saturating_mul(u64::from(meta.page_bytes));
         if needed > found {
             return Err(Error::Truncated { needed, found });
         }
@@ -125,8 +124,8 @@ impl<R: ReadAt> Database<R> {
     /// The names of all buckets, in order. Refuses more than [`MAX_BUCKETS`].
     pub fn buckets(&self) -> Result<Vec<Vec<u8>>, Error> {
         let mut names = Vec::new();
-        let mut walk = self.root(&mut unseen)?;
-        while let Some(row) = walk.next(&mut unseen)? {
+        let mut walk = self.root(&mut visit_nothing)?;
+        while let Some(row) = walk.next(&mut visit_nothing)? {
             bucket_of_root(&row)?;
             if names.len() == MAX_BUCKETS {
                 let problem = format!("the file has more than {MAX_BUCKETS} buckets");
@@ -141,12 +140,12 @@ impl<R: ReadAt> Database<R> {
     ///
     /// Keys and values share the memory of their page, so keeping one keeps the whole page.
     pub fn rows(&self, bucket: &[u8]) -> Result<Rows<'_, R>, Error> {
-        let mut root = self.root(&mut unseen)?;
+        let mut root = self.root(&mut visit_nothing)?;
         let mut walk = None;
-        while let Some(row) = root.next(&mut unseen)? {
+        while let Some(row) = root.next(&mut visit_nothing)? {
             let header = bucket_of_root(&row)?;
             if row.key == bucket {
-                walk = Some(Walk::new(self, &row, header, &mut unseen)?);
+                walk = Some(Walk::new(self, &row, header, &mut visit_nothing)?);
                 break;
             }
         }
@@ -156,9 +155,9 @@ impl<R: ReadAt> Database<R> {
         })
     }
 
-    /// Walks the buckets, and calls `seen` for each page.
-    pub(crate) fn root(&self, seen: &mut impl PageVisitor) -> Result<Walk<'_, R>, Error> {
-        Walk::of_page(self, self.meta.root.root, seen)
+    /// Walks the buckets, and calls `visit` for each page.
+    pub(crate) fn root(&self, visit: &mut impl PageVisitor) -> Result<Walk<'_, R>, Error> {
+        Walk::from_page(self, self.meta.root.root, visit)
     }
 
     pub(crate) fn meta(&self) -> &Meta {
@@ -166,10 +165,10 @@ impl<R: ReadAt> Database<R> {
     }
 
     /// Reads bytes of a page.
-    pub(crate) fn read(&self, page: u64, at: u64, buffer: &mut [u8]) -> Result<(), Error> {
-        let offset = page * u64::from(self.meta.page_bytes) + at;
+    pub(crate) fn read(&self, page: u64, offset: u64, buffer: &mut [u8]) -> Result<(), Error> {
+        let file_offset = page * u64::from(self.meta.page_bytes) + offset;
         self.file
-            .read_at_exactly(buffer, offset)
+            .read_at_exactly(buffer, file_offset)
             .map_err(Error::io("read a page"))
     }
 
@@ -218,12 +217,14 @@ impl<R: ReadAt> Database<R> {
             let problem = format!("is no leaf or branch, its kind is {:#x}", header.kind);
             return Err(Error::damaged(page, problem));
         }
+
         let span = (1 + u64::from(header.overflow)) * u64::from(self.meta.page_bytes);
         let elements = elements_end(&header);
         if elements as u64 > span {
             let problem = format!("has no room for {} elements", header.count);
             return Err(Error::damaged(page, problem));
         }
+
         self.read_up_to(page, elements, &mut data)?;
         let end = data_end(page, &header, &data, span)?;
         if header.kind == BRANCH_PAGE && end > MAX_BRANCH_BYTES {
@@ -237,10 +238,10 @@ impl<R: ReadAt> Database<R> {
 
     /// Lengthens what was read of a page.
     fn read_up_to(&self, page: u64, end: usize, data: &mut Vec<u8>) -> Result<(), Error> {
-        let have = data.len();
-        if end > have {
+        let loaded = data.len();
+        if end > loaded {
             data.resize(end, 0);
-            self.read(page, have as u64, &mut data[have..])?;
+            self.read(page, loaded as u64, &mut data[loaded..])?;
         }
         Ok(())
     }
@@ -267,6 +268,7 @@ fn newest_meta<R: ReadAt>(file: &R, file_bytes: u64) -> Result<Meta, Error> {
             }
         }))
     };
+
     let first = match meta_at(0)? {
         Ok(first) => {
             let second = meta_at(u64::from(first.page_bytes))?;
@@ -277,6 +279,7 @@ fn newest_meta<R: ReadAt>(file: &R, file_bytes: u64) -> Result<Meta, Error> {
         }
         Err(problem) => problem,
     };
+
     let mut offset = MIN_PAGE_BYTES;
     while offset <= MAX_PAGE_BYTES {
         if let Ok(second) = meta_at(offset)? {
@@ -302,7 +305,7 @@ pub(crate) fn bucket_of_root(row: &Row) -> Result<BucketHeader, Error> {
 pub(crate) trait PageVisitor: FnMut(&Node) -> Result<(), Error> {}
 impl<F: FnMut(&Node) -> Result<(), Error>> PageVisitor for F {}
 
-fn unseen(_: &Node) -> Result<(), Error> {
+fn visit_nothing(_: &Node) -> Result<(), Error> {
     Ok(())
 }
 
@@ -324,20 +327,20 @@ struct Step {
 }
 
 impl<'a, R: ReadAt> Walk<'a, R> {
-    fn of_page(
+    fn from_page(
         database: &'a Database<R>,
         page: u64,
-        seen: &mut impl PageVisitor,
+        visit: &mut impl PageVisitor,
     ) -> Result<Self, Error> {
         let node = database.node(0, page)?;
-        seen(&node)?;
+        visit(&node)?;
         if node.is_branch() && node.count() == 0 {
             return Err(Error::damaged(page, "is a branch without children"));
         }
-        Ok(Self::of_node(database, node))
+        Ok(Self::from_node(database, node))
     }
 
-    fn of_node(database: &'a Database<R>, node: Node) -> Self {
+    fn from_node(database: &'a Database<R>, node: Node) -> Self {
         let step = Step {
             node,
             next: 0,
@@ -354,18 +357,18 @@ impl<'a, R: ReadAt> Walk<'a, R> {
         database: &'a Database<R>,
         row: &Row,
         header: BucketHeader,
-        seen: &mut impl PageVisitor,
+        visit: &mut impl PageVisitor,
     ) -> Result<Self, Error> {
         if header.root == 0 {
             let node = Node::inline(row.page, row.value.slice(BUCKET_HEADER..))?;
-            return Ok(Self::of_node(database, node));
+            return Ok(Self::from_node(database, node));
         }
         database.check_in_bounds(row.page, "bucket's root", header.root, 1)?;
-        Self::of_page(database, header.root, seen)
+        Self::from_page(database, header.root, visit)
     }
 
     /// The next row, in the order of keys.
-    pub(crate) fn next(&mut self, seen: &mut impl PageVisitor) -> Result<Option<Row>, Error> {
+    pub(crate) fn next(&mut self, visit: &mut impl PageVisitor) -> Result<Option<Row>, Error> {
         loop {
             let Some(step) = self.stack.last_mut() else {
                 return Ok(None);
@@ -384,13 +387,14 @@ impl<'a, R: ReadAt> Walk<'a, R> {
             } else {
                 step.high.clone()
             };
-            let (low, child) = (step.node.key(i), step.node.child(i));
-            self.descend(child, &low, high, seen)?;
+            let low = step.node.key(i);
+            let child = step.node.child(i);
+            self.descend(child, &low, high, visit)?;
         }
     }
 
     /// Skips all rows but the last, and reads only the pages on the path to it.
-    fn skip_to_last(&mut self, seen: &mut impl PageVisitor) -> Result<(), Error> {
+    fn skip_to_last(&mut self, visit: &mut impl PageVisitor) -> Result<(), Error> {
         while let Some(step) = self.stack.last_mut() {
             let Some(last) = step.node.count().checked_sub(1) else {
                 return Ok(());
@@ -400,9 +404,10 @@ impl<'a, R: ReadAt> Walk<'a, R> {
                 return Ok(());
             }
             step.next = last + 1;
-            let (low, child) = (step.node.key(last), step.node.child(last));
+            let low = step.node.key(last);
+            let child = step.node.child(last);
             let high = step.high.clone();
-            self.descend(child, &low, high, seen)?;
+            self.descend(child, &low, high, visit)?;
         }
         Ok(())
     }
@@ -412,7 +417,7 @@ impl<'a, R: ReadAt> Walk<'a, R> {
         page: u64,
         low: &[u8],
         high: Option<Bytes>,
-        seen: &mut impl PageVisitor,
+        visit: &mut impl PageVisitor,
     ) -> Result<(), Error> {
         let from = self.stack.last().map_or(0, |step| step.node.page());
         if self.stack.iter().any(|step| step.node.page() == page) {
@@ -424,7 +429,7 @@ impl<'a, R: ReadAt> Walk<'a, R> {
             return Err(Error::damaged(page, problem));
         }
         let node = self.database.node(from, page)?;
-        seen(&node)?;
+        visit(&node)?;
         node.check_range(low, high.as_deref())?;
         self.stack.push(Step {
             node,
@@ -446,7 +451,7 @@ impl<R: ReadAt> Iterator for Rows<'_, R> {
     type Item = Result<(Bytes, Bytes), Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let item = match self.walk.as_mut()?.next(&mut unseen) {
+        let item = match self.walk.as_mut()?.next(&mut visit_nothing) {
             Ok(None) => return None,
             Ok(Some(row)) if row.is_bucket => Err(Error::Unsupported(format!(
                 "bucket {} holds another bucket, {}",
@@ -464,7 +469,7 @@ impl<R: ReadAt> Iterator for Rows<'_, R> {
 
     /// Does not read those before it.
     fn last(mut self) -> Option<Self::Item> {
-        match self.walk.as_mut()?.skip_to_last(&mut unseen) {
+        match self.walk.as_mut()?.skip_to_last(&mut visit_nothing) {
             Ok(()) => self.next(),
             Err(error) => Some(Err(error)),
         }

@@ -60,9 +60,10 @@ fn write(content: &Content) -> Vec<u8> {
 fn read<R: ReadAt>(database: &Database<R>) -> Result<Content, Error> {
     let mut content = Content::new();
     for name in database.buckets()? {
-        let rows = database.rows(&name)?;
-        let rows = rows.map(|row| row.map(|(key, value)| (key.to_vec(), value.to_vec())));
-        let rows: Bucket = rows.collect::<Result<_, _>>()?;
+        let rows: Bucket = database
+            .rows(&name)?
+            .map(|row| row.map(|(key, value)| (key.to_vec(), value.to_vec())))
+            .collect::<Result<_, _>>()?;
         content.insert(name, rows);
     }
     Ok(content)

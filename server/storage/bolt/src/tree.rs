@@ -39,7 +39,8 @@ pub(crate) fn max_pages(row_bytes: u64, key_bytes: usize) -> u64 {
     let leaves = leaf_budget(row_bytes) / PAGE_BYTES as u64 + 2;
     // A full branch holds back its last child.
     let children = ((PAGE_BYTES - HEADER) / (ELEMENT + key_bytes) - 1) as u64;
-    let (mut level, mut pages) = (leaves, leaves);
+    let mut level = leaves;
+    let mut pages = leaves;
     while level > 1 {
         level = level.div_ceil(children);
         pages += level;
@@ -50,14 +51,14 @@ pub(crate) fn max_pages(row_bytes: u64, key_bytes: usize) -> u64 {
 /// What differs between the passes.
 pub(crate) trait Pass {
     /// A key or a value: its length, or its bytes.
-    type Text<'a>: Copy;
-    fn bytes(text: Self::Text<'_>) -> usize;
+    type Data<'a>: Copy;
+    fn bytes(data: Self::Data<'_>) -> usize;
     /// Appends a key or value to a page's data.
-    fn append_text(text: Self::Text<'_>, kept: &mut Vec<u8>);
+    fn append_data(data: Self::Data<'_>, payload: &mut Vec<u8>);
     /// Reads it back from there.
-    fn read_text(kept: &[u8], range: Range<usize>) -> Self::Text<'_>;
+    fn read_data(payload: &[u8], range: Range<usize>) -> Self::Data<'_>;
     /// Takes a page that is complete.
-    fn page(&mut self, id: u64, draft: &Draft) -> Result<(), Error>;
+    fn page(&mut self, id: u64, builder: &PageBuilder) -> Result<(), Error>;
     /// Takes pages that stay free.
     fn free_pages(&mut self, count: u64) -> Result<(), Error>;
 }
@@ -66,7 +67,7 @@ pub(crate) trait Pass {
 #[derive(Clone, Copy, Debug)]
 struct Element {
     flags: u32,
-    at: usize,
+    offset: usize,
     key: usize,
     value: usize,
     /// Of a branch.
@@ -75,21 +76,21 @@ struct Element {
 
 /// A leaf or branch that fills up.
 #[derive(Debug)]
-pub(crate) struct Draft {
+pub(crate) struct PageBuilder {
     kind: u16,
     elements: Vec<Element>,
     /// Keys and values, in the second pass.
-    kept: Vec<u8>,
+    payload: Vec<u8>,
     /// How many bytes these have, in both passes.
     data: usize,
 }
 
-impl Draft {
+impl PageBuilder {
     fn new(kind: u16) -> Self {
         Self {
             kind,
             elements: Vec::new(),
-            kept: Vec::new(),
+            payload: Vec::new(),
             data: 0,
         }
     }
@@ -103,45 +104,48 @@ impl Draft {
         self.bytes().div_ceil(PAGE_BYTES) as u64
     }
 
-    fn push<P: Pass>(&mut self, flags: u32, key: P::Text<'_>, value: P::Text<'_>) {
+    fn push<P: Pass>(&mut self, flags: u32, key: P::Data<'_>, value: P::Data<'_>) {
         let element = Element {
             flags,
-            at: self.data,
+            offset: self.data,
             key: P::bytes(key),
             value: P::bytes(value),
             child: 0,
         };
         self.elements.push(element);
         self.data += element.key + element.value;
-        P::append_text(key, &mut self.kept);
-        P::append_text(value, &mut self.kept);
+        P::append_data(key, &mut self.payload);
+        P::append_data(value, &mut self.payload);
     }
 
-    fn push_child<P: Pass>(&mut self, key: P::Text<'_>, child: u64) {
+    fn push_child<P: Pass>(&mut self, key: P::Data<'_>, child: u64) {
         self.elements.push(Element {
             flags: 0,
-            at: self.data,
+            offset: self.data,
             key: P::bytes(key),
             value: 0,
             child,
         });
         self.data += P::bytes(key);
-        P::append_text(key, &mut self.kept);
+        P::append_data(key, &mut self.payload);
     }
 
     /// The first key. Never called on an empty draft.
-    fn first<P: Pass>(&self) -> P::Text<'_> {
+    fn first<P: Pass>(&self) -> P::Data<'_> {
         let bytes = self.elements.first().map_or(0, |element| element.key);
-        P::read_text(&self.kept, 0..bytes)
+        P::read_data(&self.payload, 0..bytes)
     }
 
     /// Takes the last child of a branch away, into one of its own.
     fn split_last<P: Pass>(&mut self) -> Self {
-        let mut last = Draft::new(self.kind);
-        if let Some(Element { at, key, child, .. }) = self.elements.pop() {
-            last.push_child::<P>(P::read_text(&self.kept, at..at + key), child);
-            self.data = at;
-            self.kept.truncate(at);
+        let mut last = PageBuilder::new(self.kind);
+        if let Some(Element {
+            offset, key, child, ..
+        }) = self.elements.pop()
+        {
+            last.push_child::<P>(P::read_data(&self.payload, offset..offset + key), child);
+            self.data = offset;
+            self.payload.truncate(offset);
         }
         last
     }
@@ -149,13 +153,13 @@ impl Draft {
     /// For the next page, in the same memory.
     fn clear(&mut self) {
         self.elements.clear();
-        self.kept.clear();
+        self.payload.clear();
         self.data = 0;
     }
 
     /// The keys and values, which follow the elements. Only for the second pass.
-    pub(crate) fn texts(&self) -> &[u8] {
-        &self.kept
+    pub(crate) fn payload(&self) -> &[u8] {
+        &self.payload
     }
 
     /// The number of zeros that fill its last page.
@@ -175,8 +179,9 @@ impl Draft {
         };
         header.put(out);
         for (i, element) in self.elements.iter().enumerate() {
-            let position = (ELEMENT * (count - i) + element.at) as u32;
-            let (key, child) = (element.key as u32, element.child);
+            let position = (ELEMENT * (count - i) + element.offset) as u32;
+            let key = element.key as u32;
+            let child = element.child;
             let words = if self.kind == LEAF_PAGE {
                 [element.flags, position, key, element.value as u32]
             } else {
@@ -210,9 +215,9 @@ impl<P: Pass> Pages<P> {
     }
 
     /// Emits a page and returns its number. After an error no further page is accepted: that page's content is lost.
-    pub(crate) fn emit(&mut self, draft: &Draft) -> Result<u64, Error> {
+    pub(crate) fn emit(&mut self, builder: &PageBuilder) -> Result<u64, Error> {
         let id = self.next;
-        self.advance(id + draft.pages(), |pass| pass.page(id, draft))?;
+        self.advance(id + builder.pages(), |pass| pass.page(id, builder))?;
         Ok(id)
     }
 
@@ -253,9 +258,9 @@ pub(crate) fn overrun(end: u64) -> Error {
 
 /// The rows of one bucket.
 pub(crate) struct Tree {
-    leaf: Draft,
+    leaf: PageBuilder,
     /// One for each level, starting right above the leaves.
-    branches: Vec<Draft>,
+    branches: Vec<PageBuilder>,
     /// The bytes of all rows with their elements, and the pages of the emitted leaves.
     row_bytes: u64,
     leaf_pages: u64,
@@ -264,7 +269,7 @@ pub(crate) struct Tree {
 impl Tree {
     pub(crate) fn new() -> Self {
         Self {
-            leaf: Draft::new(LEAF_PAGE),
+            leaf: PageBuilder::new(LEAF_PAGE),
             branches: Vec::new(),
             row_bytes: 0,
             leaf_pages: 0,
@@ -280,12 +285,12 @@ impl Tree {
         &mut self,
         pages: &mut Pages<P>,
         flags: u32,
-        key: P::Text<'_>,
-        value: P::Text<'_>,
+        key: P::Data<'_>,
+        value: P::Data<'_>,
     ) -> Result<(), Error> {
         let row = ELEMENT + P::bytes(key) + P::bytes(value);
         if !self.is_empty() && self.ends_leaf(row) {
-            let mut full = mem::replace(&mut self.leaf, Draft::new(LEAF_PAGE));
+            let mut full = mem::replace(&mut self.leaf, PageBuilder::new(LEAF_PAGE));
             self.leaf_pages += full.pages();
             let id = pages.emit(&full)?;
             self.add_child(pages, 0, full.first::<P>(), id)?;
@@ -299,11 +304,12 @@ impl Tree {
 
     /// Whether a row of `row` bytes begins the next leaf.
     fn ends_leaf(&self, row: usize) -> bool {
-        let (pages, longer) = (self.leaf.pages(), self.leaf.bytes() + row);
-        let is_full = longer as u64 > pages * PAGE_BYTES as u64;
-        let taken = (self.leaf_pages + pages) * PAGE_BYTES as u64;
+        let pages = self.leaf.pages();
+        let bytes_with_row = self.leaf.bytes() + row;
+        let is_full = bytes_with_row as u64 > pages * PAGE_BYTES as u64;
+        let leaf_bytes = (self.leaf_pages + pages) * PAGE_BYTES as u64;
         // The budget of a row that long pays for this leaf too.
-        is_full && (taken <= leaf_budget(self.row_bytes) || longer > MAX_ROW_BYTES)
+        is_full && (leaf_bytes <= leaf_budget(self.row_bytes) || bytes_with_row > MAX_ROW_BYTES)
     }
 
     /// Adds a page to the branch above it.
@@ -311,11 +317,11 @@ impl Tree {
         &mut self,
         pages: &mut Pages<P>,
         level: usize,
-        key: P::Text<'_>,
+        key: P::Data<'_>,
         id: u64,
     ) -> Result<(), Error> {
         if level == self.branches.len() {
-            self.branches.push(Draft::new(BRANCH_PAGE));
+            self.branches.push(PageBuilder::new(BRANCH_PAGE));
         }
         let branch = &mut self.branches[level];
         let fits = branch.bytes() + ELEMENT + P::bytes(key) <= PAGE_BYTES;
@@ -332,17 +338,17 @@ impl Tree {
     }
 
     /// Emits all pages but the root, which it returns.
-    pub(crate) fn close<P: Pass>(mut self, pages: &mut Pages<P>) -> Result<Draft, Error> {
-        let mut draft = self.leaf;
-        self.leaf = Draft::new(LEAF_PAGE);
+    pub(crate) fn close<P: Pass>(mut self, pages: &mut Pages<P>) -> Result<PageBuilder, Error> {
+        let mut builder = self.leaf;
+        self.leaf = PageBuilder::new(LEAF_PAGE);
         let mut level = 0;
         // Every level but the top one has already emitted a page, so the branch above gets at least two children.
         while level < self.branches.len() {
-            let id = pages.emit(&draft)?;
-            self.add_child(pages, level, draft.first::<P>(), id)?;
-            draft = mem::replace(&mut self.branches[level], Draft::new(BRANCH_PAGE));
+            let id = pages.emit(&builder)?;
+            self.add_child(pages, level, builder.first::<P>(), id)?;
+            builder = mem::replace(&mut self.branches[level], PageBuilder::new(BRANCH_PAGE));
             level += 1;
         }
-        Ok(draft)
+        Ok(builder)
     }
 }

@@ -14,7 +14,7 @@ use crate::{
         MAX_BUCKETS, MAX_KEY_BYTES, MAX_ROW_BYTES, MAX_VALUE_BYTES, META_PAGE, META_PAGES, Meta,
         NO_FREELIST, PAGE_BYTES, PageHeader,
     },
-    tree::{Draft, MAX_SHORT_KEY_BYTES, Pages, Pass, Tree, max_pages, overrun},
+    tree::{MAX_SHORT_KEY_BYTES, PageBuilder, Pages, Pass, Tree, max_pages, overrun},
 };
 
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
@@ -53,7 +53,7 @@ impl Planner {
         let layout = &mut self.layout;
         layout.bucket(name.len())?;
         let end = layout.pages.next() + max_pages(row_bytes, key_bytes);
-        layout.reserved.insert(layout.tally.buckets, end);
+        layout.reserved.insert(layout.totals.buckets, end);
         layout.end_bucket()
     }
 
@@ -70,7 +70,7 @@ impl Planner {
         Ok(Plan {
             root,
             high_water: layout.pages.next(),
-            tally: layout.tally,
+            totals: layout.totals,
             reserved: layout.reserved,
         })
     }
@@ -87,7 +87,7 @@ impl Default for Planner {
 pub struct Plan {
     root: u64,
     high_water: u64,
-    tally: Tally,
+    totals: Totals,
     reserved: Reserved,
 }
 
@@ -118,7 +118,7 @@ impl<W: Write> Writer<W> {
     /// Writes the meta pages and the freelist.
     pub fn new(plan: Plan, mut sink: W) -> Result<Self, Error> {
         let mut front = Vec::with_capacity((META_PAGES as usize + 1) * PAGE_BYTES);
-        put_front(&plan, &mut front);
+        put_meta_and_freelist(&plan, &mut front);
         sink.write_all(&front)
             .map_err(Error::io("write the meta pages"))?;
         let stream = Stream {
@@ -138,7 +138,7 @@ impl<W: Write> Writer<W> {
     /// Begins a bucket. Its name must sort after that of the previous bucket.
     pub fn bucket(&mut self, name: &[u8]) -> Result<(), Error> {
         self.unless_failed(|writer| {
-            in_order(&mut writer.last_bucket, name, "bucket")?;
+            check_order(&mut writer.last_bucket, name, "bucket")?;
             writer.last = None;
             writer.layout.bucket(name)
         })
@@ -147,7 +147,7 @@ impl<W: Write> Writer<W> {
     /// Adds a row to the bucket. Its key must sort after that of the previous row.
     pub fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         self.unless_failed(|writer| {
-            in_order(&mut writer.last, key, "key")?;
+            check_order(&mut writer.last, key, "key")?;
             writer.layout.row(key, value)
         })
     }
@@ -158,14 +158,16 @@ impl<W: Write> Writer<W> {
         if self.failed {
             return Err(Error::Failed);
         }
+
         let top = self.layout.close()?;
         let pages = &mut self.layout.pages;
         let end = pages.next() + top.pages();
-        if self.layout.tally != self.plan.tally
+        if self.layout.totals != self.plan.totals
             || pages.next() != self.plan.root
             || end != self.plan.high_water
         {
-            let (found, planned) = (self.layout.tally, self.plan.tally);
+            let found = self.layout.totals;
+            let planned = self.plan.totals;
             return Err(Error::PlanDiffers(format!(
                 "{} buckets and {} rows came, {} and {} were planned{}",
                 found.buckets,
@@ -179,6 +181,7 @@ impl<W: Write> Writer<W> {
                 }
             )));
         }
+
         pages.pass.end = end;
         pages.emit(&top)?;
         let mut sink = self.layout.pages.pass.sink;
@@ -200,7 +203,7 @@ impl<W: Write> Writer<W> {
 }
 
 /// Rejects `next` unless it sorts after `last`, and stores it as the new `last`.
-fn in_order(last: &mut Option<Vec<u8>>, next: &[u8], what: &str) -> Result<(), Error> {
+fn check_order(last: &mut Option<Vec<u8>>, next: &[u8], what: &str) -> Result<(), Error> {
     match last {
         Some(last) if last.as_slice() < next => {
             last.clear();
@@ -224,7 +227,7 @@ fn in_order(last: &mut Option<Vec<u8>>, next: &[u8], what: &str) -> Result<(), E
 
 /// Meta pages and freelist. The two meta pages differ in transaction ID alone, as in a file that
 /// bbolt has just made: it takes the second, and overwrites the first.
-fn put_front(plan: &Plan, out: &mut Vec<u8>) {
+fn put_meta_and_freelist(plan: &Plan, out: &mut Vec<u8>) {
     let freelist = META_PAGES;
     for id in 0..META_PAGES {
         let meta = Meta {
@@ -266,7 +269,7 @@ struct Layout<P> {
     root: Tree,
     bucket: Option<Bucket>,
     /// Of all rows but those of reserved buckets.
-    tally: Tally,
+    totals: Totals,
     reserved: Reserved,
 }
 
@@ -283,34 +286,35 @@ impl<P: Pass> Layout<P> {
             pages: Pages::new(pass),
             root: Tree::new(),
             bucket: None,
-            tally: Tally::new(),
+            totals: Totals::new(),
             reserved,
         }
     }
 
-    fn bucket(&mut self, name: P::Text<'_>) -> Result<(), Error> {
+    fn bucket(&mut self, name: P::Data<'_>) -> Result<(), Error> {
         let name_bytes = P::bytes(name);
         check_range("a bucket's name", name_bytes, 1, MAX_KEY_BYTES)?;
         check_range(
             "the number of buckets",
-            self.tally.buckets + 1,
+            self.totals.buckets + 1,
             0,
             MAX_BUCKETS,
         )?;
         self.end_bucket()?;
-        self.tally.bucket(name_bytes);
+        self.totals.bucket(name_bytes);
         let mut bucket = Bucket {
             name_bytes,
             name: Vec::new(),
             tree: Tree::new(),
         };
-        P::append_text(name, &mut bucket.name);
+        P::append_data(name, &mut bucket.name);
         self.bucket = Some(bucket);
         Ok(())
     }
 
-    fn row(&mut self, key: P::Text<'_>, value: P::Text<'_>) -> Result<(), Error> {
-        let (key_bytes, value_bytes) = (P::bytes(key), P::bytes(value));
+    fn row(&mut self, key: P::Data<'_>, value: P::Data<'_>) -> Result<(), Error> {
+        let key_bytes = P::bytes(key);
+        let value_bytes = P::bytes(value);
         check_range("a key's length", key_bytes, 1, MAX_KEY_BYTES)?;
         check_range("a value's length", value_bytes, 0, MAX_VALUE_BYTES)?;
         let row_bytes = ELEMENT + key_bytes + value_bytes;
@@ -318,8 +322,8 @@ impl<P: Pass> Layout<P> {
         let Some(bucket) = &mut self.bucket else {
             return Err(Error::Refused("a row comes before any bucket".to_owned()));
         };
-        if !self.reserved.contains_key(&self.tally.buckets) {
-            self.tally.row(key_bytes, value_bytes);
+        if !self.reserved.contains_key(&self.totals.buckets) {
+            self.totals.row(key_bytes, value_bytes);
         }
         bucket.tree.row(&mut self.pages, 0, key, value)
     }
@@ -331,7 +335,7 @@ impl<P: Pass> Layout<P> {
             return Ok(());
         };
         let mut value = Vec::with_capacity(BUCKET_HEADER + HEADER);
-        let reserved = self.reserved.get(&self.tally.buckets).copied();
+        let reserved = self.reserved.get(&self.totals.buckets).copied();
         if bucket.tree.is_empty() && reserved.is_none() {
             let inline = BucketHeader {
                 root: 0,
@@ -347,38 +351,38 @@ impl<P: Pass> Layout<P> {
         if let Some(end) = reserved {
             self.pages.skip_to(end)?;
         }
-        let name = P::read_text(&bucket.name, 0..bucket.name_bytes);
-        let value = P::read_text(&value, 0..value.len());
+        let name = P::read_data(&bucket.name, 0..bucket.name_bytes);
+        let value = P::read_data(&value, 0..value.len());
         self.root.row(&mut self.pages, BUCKET, name, value)
     }
 
     /// Completes everything but the root page of the root, which it returns.
-    fn close(&mut self) -> Result<Draft, Error> {
+    fn close(&mut self) -> Result<PageBuilder, Error> {
         self.end_bucket()?;
         let root = std::mem::replace(&mut self.root, Tree::new());
         root.close(&mut self.pages)
     }
 }
 
-fn check_range(what: &str, found: usize, least: usize, most: usize) -> Result<(), Error> {
-    if (least..=most).contains(&found) {
+fn check_range(what: &str, found: usize, min: usize, max: usize) -> Result<(), Error> {
+    if (min..=max).contains(&found) {
         Ok(())
     } else {
         Err(Error::Refused(format!(
-            "{what} is {found}, but must be {least} to {most}"
+            "{what} is {found}, but must be {min} to {max}"
         )))
     }
 }
 
 /// What was added: counts, and a hash of all lengths in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Tally {
+struct Totals {
     buckets: usize,
     rows: u64,
     lengths: u64,
 }
 
-impl Tally {
+impl Totals {
     fn new() -> Self {
         Self {
             buckets: 0,
@@ -410,19 +414,19 @@ impl Tally {
 struct Lengths;
 
 impl Pass for Lengths {
-    type Text<'a> = usize;
+    type Data<'a> = usize;
 
-    fn bytes(text: usize) -> usize {
-        text
+    fn bytes(data: usize) -> usize {
+        data
     }
 
-    fn append_text(_: usize, _: &mut Vec<u8>) {}
+    fn append_data(_: usize, _: &mut Vec<u8>) {}
 
-    fn read_text(_: &[u8], range: Range<usize>) -> usize {
+    fn read_data(_: &[u8], range: Range<usize>) -> usize {
         range.len()
     }
 
-    fn page(&mut self, _: u64, _: &Draft) -> Result<(), Error> {
+    fn page(&mut self, _: u64, _: &PageBuilder) -> Result<(), Error> {
         Ok(())
     }
 
@@ -441,27 +445,27 @@ struct Stream<W> {
 }
 
 impl<W: Write> Pass for Stream<W> {
-    type Text<'a> = &'a [u8];
+    type Data<'a> = &'a [u8];
 
-    fn bytes(text: &[u8]) -> usize {
-        text.len()
+    fn bytes(data: &[u8]) -> usize {
+        data.len()
     }
 
-    fn append_text(text: &[u8], kept: &mut Vec<u8>) {
-        kept.extend_from_slice(text);
+    fn append_data(data: &[u8], payload: &mut Vec<u8>) {
+        payload.extend_from_slice(data);
     }
 
-    fn read_text(kept: &[u8], range: Range<usize>) -> &[u8] {
-        &kept[range]
+    fn read_data(payload: &[u8], range: Range<usize>) -> &[u8] {
+        &payload[range]
     }
 
-    fn page(&mut self, id: u64, draft: &Draft) -> Result<(), Error> {
-        if id + draft.pages() > self.end {
+    fn page(&mut self, id: u64, builder: &PageBuilder) -> Result<(), Error> {
+        if id + builder.pages() > self.end {
             return Err(overrun(self.end));
         }
         self.head.clear();
-        draft.put_head(id, &mut self.head);
-        [&self.head, draft.texts(), &ZEROS[..draft.padding()]]
+        builder.put_head(id, &mut self.head);
+        [&self.head, builder.payload(), &ZEROS[..builder.padding()]]
             .into_iter()
             .try_for_each(|part| self.sink.write_all(part))
             .map_err(Error::io("write a page"))

@@ -12,7 +12,7 @@ use std::{
 use parking_lot::Mutex;
 use rocksdb::{DB, properties::num_files_at_level};
 
-use crate::{options::files_per_merge, rocks::figures};
+use crate::{options::files_per_merge, rocks::family_properties};
 
 /// From this backlog on, work that can wait should.
 const BEHIND_FILES: i32 = 12;
@@ -41,7 +41,7 @@ impl Backlog {
     /// Counts again, if that is due.
     pub fn update(&self, db: &DB) {
         let mut counted = self.counted.lock();
-        if counted.is_none_or(|at| at.elapsed() >= COUNT_INTERVAL) {
+        if counted.is_none_or(|time| time.elapsed() >= COUNT_INTERVAL) {
             self.files.store(count_files(db), Relaxed);
             *counted = Some(Instant::now());
         }
@@ -69,7 +69,7 @@ impl Backlog {
 /// The most files that a family has in level 0, beyond those that start its merge.
 pub(crate) fn count_files(db: &DB) -> i32 {
     let property = num_files_at_level(0);
-    figures(db, property.as_str())
+    family_properties(db, property.as_str())
         .map(|(family, files)| i32::try_from(files).unwrap_or(i32::MAX) - files_per_merge(family))
         .fold(0, i32::max)
 }
@@ -93,7 +93,7 @@ mod tests {
     use crate::{Options, RocksEngine, rocks::handle};
 
     #[test]
-    fn the_rate_falls_in_small_steps_and_never_to_nothing() {
+    fn write_rate_falls_gradually() {
         let millis = |files| pause_at(files, 512 << 10).as_secs_f64() * 1e3;
         assert_eq!(pause_at(SLOW_FILES - 1, 8 << 20), Duration::ZERO);
         for files in SLOW_FILES..STOP_FILES {
@@ -105,10 +105,11 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_not_merged_slow_writes_until_they_are() {
+    fn unmerged_files_slow_writes() {
         let folder = tempfile::tempdir().unwrap();
         let engine = RocksEngine::open(folder.path(), &Options::default()).unwrap();
-        let (db, family) = (engine.db(), Family::Hist);
+        let db = engine.db();
+        let family = Family::Hist;
         // As if the threads were busy with long merges of other families.
         let set = |name, value| db.set_options_cf(handle(db, family).unwrap(), &[(name, value)]);
         set("disable_auto_compactions", "true").unwrap();

@@ -73,7 +73,8 @@ mod tests {
 
     fn keys(rows: &impl Read) -> Vec<u32> {
         let all = rows.scan(Family::Hist, b"", None, Direction::Ascending);
-        let (mut cursor, mut keys) = (all.unwrap(), Vec::new());
+        let mut cursor = all.unwrap();
+        let mut keys = Vec::new();
         while cursor.is_valid() {
             keys.push(u32::from_be_bytes(cursor.key().try_into().unwrap()));
             cursor.next().unwrap();
@@ -89,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_spare_rows_that_are_stored_queued_or_written_later() {
+    fn range_deletion_spares_other_rows() {
         let folder = tempfile::tempdir().unwrap();
         let open = || RocksEngine::open(folder.path(), &Options::default()).unwrap();
         let engine = open();
@@ -109,17 +110,17 @@ mod tests {
         assert_eq!(memtable_entries(&engine), 10);
         write(&engine, &[106], &[]);
 
-        let left = [1, 101, 103, 105, 106, 2001, 4001, 5999];
-        assert_eq!(keys(&engine), left);
+        let surviving = [1, 101, 103, 105, 106, 2001, 4001, 5999];
+        assert_eq!(keys(&engine), surviving);
         engine.defragment().unwrap();
         assert_eq!(keys(&before).len(), even.len() + 4);
         drop((before, engine));
-        assert_eq!(keys(&open()), left);
+        assert_eq!(keys(&open()), surviving);
     }
 
     /// The strides give runs around the shortest length, and later rounds meet the tombstones of earlier ones.
     #[test]
-    fn overlapping_deletions_leave_what_a_set_would() {
+    fn overlapping_deletions_match_a_set() {
         let folder = tempfile::tempdir().unwrap();
         let engine = RocksEngine::open(folder.path(), &Options::default()).unwrap();
         let mut expected = BTreeSet::new();
@@ -133,9 +134,13 @@ mod tests {
                 1 => engine.flush_all(true).unwrap(),
                 _ => engine.drain().unwrap(),
             }
-            let stored = expected.range(round * 613 % 4000..).take(3000).enumerate();
-            let deleted = stored.filter(|(at, _)| at % stride != 0);
-            let deleted: Vec<u32> = deleted.map(|(_, key)| *key).collect();
+            let deleted: Vec<u32> = expected
+                .range(round * 613 % 4000..)
+                .take(3000)
+                .enumerate()
+                .filter(|(position, _)| position % stride != 0)
+                .map(|(_, key)| *key)
+                .collect();
             write(&engine, &[], &deleted);
             expected.retain(|key| deleted.binary_search(key).is_err());
             assert!(keys(&engine).iter().eq(&expected), "round {round}");
@@ -144,7 +149,7 @@ mod tests {
 
     /// A flush of `hist` alone would not be atomic with the rest of its batch.
     #[test]
-    fn many_ranges_cause_a_flush_of_all_families() {
+    fn many_range_deletions_flush_all_families() {
         let folder = tempfile::tempdir().unwrap();
         let engine = RocksEngine::open(folder.path(), &Options::default()).unwrap();
         let mut rows: Vec<u32> = (0..1001 * 513).collect();
@@ -168,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_defragmentation_frees_the_rows_below_a_range() {
+    fn defragmentation_frees_range_deleted_rows() {
         let folder = tempfile::tempdir().unwrap();
         let engine = RocksEngine::open(folder.path(), &Options::default()).unwrap();
         let all: Vec<u32> = (0..10_000).collect();

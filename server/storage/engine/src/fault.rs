@@ -21,22 +21,22 @@ const FAILED: [Errno; 7] = [
 /// The fault that an operating system error indicates.
 pub fn fault_of(error: &io::Error) -> Fault {
     let found = Errno::from_io_error(error);
-    first(|errno| found == Some(errno))
+    classify(|errno| found == Some(errno))
 }
 
 /// The same from the error's text, which is all that RocksDB passes on.
 pub(crate) fn fault_of_message(message: &str) -> Fault {
-    first(|errno| {
-        let words = io::Error::from(errno).to_string();
-        let words = words.split(" (os error").next().unwrap_or(&words);
-        message.contains(words)
+    classify(|errno| {
+        let text = io::Error::from(errno).to_string();
+        let description = text.split(" (os error").next().unwrap_or(&text);
+        message.contains(description)
     })
 }
 
-fn first(is_it: impl Fn(Errno) -> bool) -> Fault {
-    if FULL.into_iter().any(&is_it) {
+fn classify(matches: impl Fn(Errno) -> bool) -> Fault {
+    if FULL.into_iter().any(&matches) {
         Fault::FullDisk
-    } else if FAILED.into_iter().any(&is_it) {
+    } else if FAILED.into_iter().any(&matches) {
         Fault::FailedDisk
     } else {
         Fault::Other
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_disk_is_distinguished_from_a_full_one() {
+    fn failed_disk_differs_from_full_disk() {
         for (errno, expected) in [
             (Errno::NOSPC, Fault::FullDisk),
             (Errno::IO, Fault::FailedDisk),

@@ -124,14 +124,14 @@ impl RocksEngine {
         layout::create_private(&checkpoints)?;
         let folder = checkpoints.join(NUMBER.fetch_add(1, Relaxed).to_string());
         self.flush_all(true)?;
-        let made = checkpoint::Checkpoint::new(self.db()).and_then(|checkpoint| {
+        let created = checkpoint::Checkpoint::new(self.db()).and_then(|checkpoint| {
             // Keeps RocksDB from flushing again by itself: all flushes must go through `flush`.
             checkpoint.create_checkpoint_with_log_size(&folder, u64::MAX)
         });
-        let made = made.map_err(|cause| engine_error("make a checkpoint", &cause));
+        let created = created.map_err(|cause| engine_error("make a checkpoint", &cause));
         // Dropping it removes a partial checkpoint after an error.
         let checkpoint = Checkpoint { folder };
-        made.map(|()| checkpoint).map_err(OpenError::from)
+        created.map(|()| checkpoint).map_err(OpenError::from)
     }
 
     /// Opens a folder with the files of a checkpoint to read them. Nothing is changed on the disk.
@@ -197,15 +197,15 @@ mod tests {
     }
 
     #[test]
-    fn files_of_one_engine_become_another() {
+    fn checkpoint_is_adopted_by_another_engine() {
         let root = tempfile::tempdir().unwrap();
-        let (one, received, two) = (
+        let (sender_folder, received, receiver_folder) = (
             root.path().join("one"),
             root.path().join("received"),
             root.path().join("two"),
         );
         let options = Options::default();
-        let sender = RocksEngine::open(&one, &options).unwrap();
+        let sender = RocksEngine::open(&sender_folder, &options).unwrap();
         put(&sender, "a", "1");
         let checkpoint = sender.checkpoint().unwrap();
         put(&sender, "a", "2");
@@ -228,22 +228,22 @@ mod tests {
         assert_eq!(read.verify().unwrap(), 1);
         drop(read);
 
-        let old = RocksEngine::open(&two, &options).unwrap();
+        let old = RocksEngine::open(&receiver_folder, &options).unwrap();
         put(&old, "a", "old");
         // After a crash before the switch, this step is repeated.
         for _ in 0..2 {
-            let built = RocksEngine::adopt(&two, 9, &received, &options).unwrap();
+            let built = RocksEngine::adopt(&receiver_folder, 9, &received, &options).unwrap();
             assert_eq!(row(&built, "a").unwrap(), "1");
             put(&built, "b", "lost");
             assert_eq!(row(&old, "a").unwrap(), "old");
         }
-        let new = RocksEngine::adopt(&two, 9, &received, &options).unwrap();
+        let new = RocksEngine::adopt(&receiver_folder, 9, &received, &options).unwrap();
         new.make_current().unwrap();
         put(&new, "b", "2");
         new.flush_all(true).unwrap();
         drop((old, new));
         fs::remove_dir_all(&received).unwrap();
-        let new = RocksEngine::open(&two, &options).unwrap();
+        let new = RocksEngine::open(&receiver_folder, &options).unwrap();
         assert_eq!(
             (row(&new, "a"), row(&new, "b")),
             (Some("1".into()), Some("2".into()))
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_removes_checkpoints_that_a_crash_left() {
+    fn open_removes_leftover_checkpoints() {
         let root = tempfile::tempdir().unwrap();
         let options = Options::default();
         let engine = RocksEngine::open(root.path(), &options).unwrap();
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn only_files_of_a_checkpoint_have_their_names() {
+    fn only_checkpoint_file_names_are_accepted() {
         for name in ["MANIFEST-000005", "000012.sst", "1234567.sst"] {
             assert!(is_file_name(name), "{name}");
         }

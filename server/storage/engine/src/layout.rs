@@ -179,39 +179,40 @@ pub(crate) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Err
 
 /// Creates a folder and its missing parents, accessible by their owner only.
 pub(crate) fn create_private(folder: &Path) -> Result<(), OpenError> {
-    let made = DirBuilder::new()
+    let created = DirBuilder::new()
         .recursive(true)
         .mode(FOLDER_MODE)
         .create(folder);
-    made.map_err(io_error("create the folder", folder))
+    created.map_err(io_error("create the folder", folder))
 }
 
 /// Removes permissions that earlier versions left on the engine's folder. The group of a setgid folder keeps its access:
 /// Kubernetes sets that bit for a pod's `fsGroup`, and a later pod may run as another user of the group.
 fn restrict_access(folder: &Path) -> Result<(), OpenError> {
-    let found = fs::metadata(folder).map_err(io_error("look at", folder))?;
-    let mode = found.mode() & 0o7777;
-    let taken = match mode & SETGID {
+    let metadata = fs::metadata(folder).map_err(io_error("look at", folder))?;
+    let mode = metadata.mode() & 0o7777;
+    let forbidden = match mode & SETGID {
         0 => GROUP | OTHERS,
         _ => OTHERS,
     };
-    if mode & taken == 0 {
+    if mode & forbidden == 0 {
         return Ok(());
     }
-    match fs::set_permissions(folder, Permissions::from_mode(mode & !taken)) {
+    match fs::set_permissions(folder, Permissions::from_mode(mode & !forbidden)) {
         // Another user owns the folder, and this process has access through the group.
         Err(cause) if cause.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-        closed => closed.map_err(io_error("restrict the permissions of", folder)),
+        result => result.map_err(io_error("restrict the permissions of", folder)),
     }
 }
 
 pub(crate) fn sync_folder(folder: &Path) -> Result<(), OpenError> {
-    let synced = File::open(folder).and_then(|file| file.sync_all());
-    synced.map_err(io_error("sync the folder", folder))
+    File::open(folder)
+        .and_then(|file| file.sync_all())
+        .map_err(io_error("sync the folder", folder))
 }
 
 /// Writes a small file atomically: a crash leaves either the old content or all of `content`.
-fn write_whole(path: &Path, folder: &Path, content: &str) -> Result<(), OpenError> {
+fn write_atomically(path: &Path, folder: &Path, content: &str) -> Result<(), OpenError> {
     let draft = path.with_extension("tmp");
     let written = File::create(&draft).and_then(|mut file| {
         file.write_all(content.as_bytes())?;
@@ -240,7 +241,7 @@ fn read_line(path: &Path) -> Result<Option<String>, OpenError> {
 pub(crate) fn database(folder: &Path) -> Result<PathBuf, OpenError> {
     create_private(folder)?;
     restrict_access(folder)?;
-    if let Some(database) = in_use(folder)? {
+    if let Some(database) = current_database(folder)? {
         return Ok(database);
     }
     if let Some(parent) = folder.parent() {
@@ -256,12 +257,12 @@ pub(crate) fn database(folder: &Path) -> Result<PathBuf, OpenError> {
 fn create_database_folder(database: &Path) -> Result<(), OpenError> {
     create_private(database)?;
     let format = format!("{FORMAT_VERSION}\n");
-    write_whole(&database.join(FORMAT), database, &format)
+    write_atomically(&database.join(FORMAT), database, &format)
 }
 
 /// Makes a database the one in use. Its name and all its content must be durable.
 fn point_to(folder: &Path, name: &str) -> Result<(), OpenError> {
-    write_whole(&folder.join(POINTER), folder, &format!("{name}\n"))
+    write_atomically(&folder.join(POINTER), folder, &format!("{name}\n"))
 }
 
 /// Creates an empty folder for a database that is built beside the one in use. First removes what an earlier attempt
@@ -270,7 +271,7 @@ fn point_to(folder: &Path, name: &str) -> Result<(), OpenError> {
 /// A crash at any step leaves a folder that the pointer does not name, which [`remove_unused`] removes.
 pub(crate) fn create_spare_folder(folder: &Path, index: u64) -> Result<PathBuf, OpenError> {
     let database = folder.join(format!("{index:016x}"));
-    if in_use(folder)?.as_ref() == Some(&database) {
+    if current_database(folder)?.as_ref() == Some(&database) {
         return Err(OpenError::InUse { path: database });
     }
     remove(&database)?;
@@ -285,7 +286,7 @@ pub(crate) fn switch_to(database: &Path) -> Result<(), OpenError> {
     check_format(database)?;
     let name = database.file_name().and_then(|name| name.to_str());
     match (database.parent(), name) {
-        (Some(folder), Some(name)) if is_name(name) => {
+        (Some(folder), Some(name)) if is_database_name(name) => {
             // The database's name must be durable before the pointer that refers to it.
             sync_folder(folder)?;
             failpoint::ENGINE_BEFORE_SWITCH.hit();
@@ -311,7 +312,7 @@ pub(crate) fn remove_unused(folder: &Path) -> Result<(), OpenError> {
 
 /// The databases that are not in use. Empty if no database is in use.
 fn list_unused(folder: &Path) -> Result<Vec<PathBuf>, OpenError> {
-    let Some(used) = in_use(folder)? else {
+    let Some(used) = current_database(folder)? else {
         return Ok(Vec::new());
     };
     let mut found = Vec::new();
@@ -319,7 +320,7 @@ fn list_unused(folder: &Path) -> Result<Vec<PathBuf>, OpenError> {
     for entry in entries {
         let path = entry.map_err(io_error("list", folder))?.path();
         let name = path.file_name().and_then(|name| name.to_str());
-        if name.is_some_and(is_name) && path != used {
+        if name.is_some_and(is_database_name) && path != used {
             found.push(path);
         }
     }
@@ -335,8 +336,11 @@ pub fn spare_bytes(folder: &Path) -> Result<u64, OpenError> {
     let mut bytes = 0;
     for database in list_unused(folder)? {
         // Files, or the whole database, may disappear meanwhile.
-        let files = fs::read_dir(database).into_iter().flatten().flatten();
-        let files = files.filter_map(|file| file.metadata().ok());
+        let files = fs::read_dir(database)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(|file| file.metadata().ok());
         bytes += files.map(|file| file.blocks() * BLOCK_BYTES).sum::<u64>();
     }
     Ok(bytes)
@@ -348,11 +352,11 @@ pub fn spare_bytes(folder: &Path) -> Result<u64, OpenError> {
 /// # Errors
 /// I/O errors.
 pub fn clear(folder: &Path) -> Result<(), OpenError> {
-    let first = in_use(folder)?.is_some_and(|used| used.ends_with(FIRST));
+    let is_first_in_use = current_database(folder)?.is_some_and(|used| used.ends_with(FIRST));
     // Any name but the current one. No log reaches the index `u64::MAX`.
     switch_to(&create_spare_folder(
         folder,
-        if first { u64::MAX } else { 0 },
+        if is_first_in_use { u64::MAX } else { 0 },
     )?)?;
     remove_unused(folder)
 }
@@ -361,7 +365,7 @@ pub fn clear(folder: &Path) -> Result<(), OpenError> {
 /// left for [`remove_unused`].
 pub(crate) fn discard(database: &Path) {
     let folder = database.parent();
-    if let Some(Ok(Some(used))) = folder.map(in_use)
+    if let Some(Ok(Some(used))) = folder.map(current_database)
         && used != database
     {
         let _ = remove(database);
@@ -381,18 +385,18 @@ fn remove(database: &Path) -> Result<(), OpenError> {
 }
 
 /// Whether it is the name of a database.
-fn is_name(name: &str) -> bool {
+fn is_database_name(name: &str) -> bool {
     let hex = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
     name.len() == NAME_LENGTH && name.bytes().all(hex)
 }
 
 /// The database that the pointer names, in a format that this build knows.
-fn in_use(folder: &Path) -> Result<Option<PathBuf>, OpenError> {
+fn current_database(folder: &Path) -> Result<Option<PathBuf>, OpenError> {
     let pointer = folder.join(POINTER);
     let Some(name) = read_line(&pointer)? else {
         return Ok(None);
     };
-    if !is_name(&name) {
+    if !is_database_name(&name) {
         return Err(OpenError::Damaged {
             path: pointer,
             found: name,
@@ -405,7 +409,7 @@ fn in_use(folder: &Path) -> Result<Option<PathBuf>, OpenError> {
 
 /// The folder of the database in use, which must already exist.
 pub(crate) fn existing_folder(folder: &Path) -> Result<PathBuf, OpenError> {
-    in_use(folder)?.ok_or_else(|| OpenError::Missing {
+    current_database(folder)?.ok_or_else(|| OpenError::Missing {
         path: folder.to_owned(),
     })
 }
@@ -429,7 +433,7 @@ pub fn exists(folder: &Path) -> bool {
 /// # Errors
 /// A format that this build does not know.
 pub fn check(folder: &Path) -> Result<(), OpenError> {
-    in_use(folder).map(|_| ())
+    current_database(folder).map(|_| ())
 }
 
 /// Permanently records the owner of the engine in `folder`: a log must never be applied on top of another member's
@@ -448,7 +452,7 @@ pub fn record_owner(folder: &Path, owner: &str) -> Result<(), OpenError> {
             wanted: owner.to_owned(),
         }),
         // Before the first row is written: a crash leaves an engine without rows, or an owner.
-        None => write_whole(&path, folder, &format!("{owner}\n")),
+        None => write_atomically(&path, folder, &format!("{owner}\n")),
     }
 }
 
@@ -473,7 +477,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_folder_is_found_again() {
+    fn new_folder_reopens_same_database() {
         let folder = tempfile::tempdir().unwrap();
         let inner = folder.path().join("member/engine");
         let database = super::database(&inner).unwrap();
@@ -482,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_owner_and_a_setgid_group_have_access() {
+    fn only_owner_and_setgid_group_have_access() {
         let outer = tempfile::tempdir().unwrap();
         let folder = outer.path().join("engine");
         let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o7777;
@@ -501,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_before_the_pointer_is_taken_up_again() {
+    fn crash_before_pointer_is_recovered() {
         let folder = tempfile::tempdir().unwrap();
         let database = super::database(folder.path()).unwrap();
         fs::remove_file(folder.path().join(POINTER)).unwrap();
@@ -510,8 +514,8 @@ mod tests {
     }
 
     #[test]
-    fn what_it_cannot_read_is_refused_with_advice() {
-        for (file, content, says) in [
+    fn unknown_format_is_refused_with_advice() {
+        for (file, content, expected) in [
             (
                 "0000000000000000/CAIRN_FORMAT",
                 "2\n",
@@ -530,14 +534,14 @@ mod tests {
             super::database(folder.path()).unwrap();
             fs::write(folder.path().join(file), content).unwrap();
             let error = super::database(folder.path()).unwrap_err().to_string();
-            assert!(error.contains(says), "{error}");
+            assert!(error.contains(expected), "{error}");
             let kept = fs::read_to_string(folder.path().join(file)).unwrap();
             assert_eq!(kept, content, "the refused file was changed");
         }
     }
 
     #[test]
-    fn what_is_no_text_is_refused_with_the_same_advice() {
+    fn invalid_utf8_is_refused_with_advice() {
         let folder = tempfile::tempdir().unwrap();
         super::database(folder.path()).unwrap();
         for file in ["0000000000000000/CAIRN_FORMAT", "CURRENT"] {
@@ -553,13 +557,17 @@ mod tests {
 
     /// The databases in a folder, the one in use with a star.
     fn databases(folder: &Path) -> String {
-        let used = in_use(folder).unwrap().unwrap();
+        let used = current_database(folder).unwrap().unwrap();
         let paths = fs::read_dir(folder).unwrap().map(|e| e.unwrap().path());
         let mut names: Vec<String> = paths
             .filter(|path| path.is_dir())
             .map(|path| {
-                let name = path.file_name().unwrap().to_str().unwrap();
-                let name = name.trim_start_matches('0');
+                let name = path
+                    .file_name()
+                    .unwrap()
+                    .to_str()
+                    .unwrap()
+                    .trim_start_matches('0');
                 format!("{name}{}", if path == used { "*" } else { "" })
             })
             .collect();
@@ -568,9 +576,9 @@ mod tests {
     }
 
     #[test]
-    fn one_database_takes_the_place_of_another() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path();
+    fn switch_replaces_the_current_database() {
+        let temp = tempfile::tempdir().unwrap();
+        let folder = temp.path();
         let first = database(folder).unwrap();
         let next = create_spare_folder(folder, 0x1f).unwrap();
         assert_eq!(databases(folder), "* 1f");
@@ -590,9 +598,9 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_not_in_use_is_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path();
+    fn only_unused_databases_are_removed() {
+        let temp = tempfile::tempdir().unwrap();
+        let folder = temp.path();
         record_owner(folder, "member 1").unwrap();
         remove_unused(folder).unwrap();
         let first = database(folder).unwrap();
@@ -609,8 +617,8 @@ mod tests {
 
     #[test]
     fn clearing_leaves_only_an_empty_database() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path();
+        let temp = tempfile::tempdir().unwrap();
+        let folder = temp.path();
         let first = database(folder).unwrap();
         fs::write(first.join("rows"), vec![1; 100_000]).unwrap();
         create_spare_folder(folder, 7).unwrap();
@@ -628,11 +636,11 @@ mod tests {
 
     /// A crash between any two steps of a switch: the files are what the steps before it leave.
     #[test]
-    fn a_crash_within_a_switch_leaves_one_database_in_use() {
+    fn crash_during_switch_leaves_one_database() {
         // A folder without its files, with its format only, with rows too.
         for step in 0..5 {
-            let folder = tempfile::tempdir().unwrap();
-            let folder = folder.path();
+            let temp = tempfile::tempdir().unwrap();
+            let folder = temp.path();
             let first = database(folder).unwrap();
             let next = folder.join("0000000000000009");
             fs::create_dir(&next).unwrap();
@@ -649,6 +657,7 @@ mod tests {
             if step >= 4 {
                 switch_to(&next).unwrap();
             }
+
             let (used, other) = match step {
                 4 => (next, first),
                 _ => (first, next),
@@ -665,7 +674,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_has_one_owner() {
+    fn second_owner_is_refused() {
         let folder = tempfile::tempdir().unwrap();
         let engine = folder.path().join("engine");
         check(&engine).unwrap();
@@ -681,7 +690,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_in_the_way_is_named() {
+    fn file_in_place_of_folder_is_reported() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("engine");
         fs::write(&file, "").unwrap();

@@ -47,7 +47,7 @@ pub(crate) fn find_torn(database: &Path) -> io::Result<Option<PathBuf>> {
 }
 
 fn torn_end(database: &Path) -> io::Result<Option<(PathBuf, usize)>> {
-    let Some(manifest) = in_use(database)? else {
+    let Some(manifest) = current_manifest(database)? else {
         return Ok(None);
     };
     let bytes = match fs::read(&manifest) {
@@ -56,11 +56,11 @@ fn torn_end(database: &Path) -> io::Result<Option<(PathBuf, usize)>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    Ok(torn_at(&bytes).map(|end| (manifest, end)))
+    Ok(torn_offset(&bytes).map(|end| (manifest, end)))
 }
 
 /// The manifest that RocksDB will read. There is none until its first start has completed.
-fn in_use(database: &Path) -> io::Result<Option<PathBuf>> {
+fn current_manifest(database: &Path) -> io::Result<Option<PathBuf>> {
     // Invalid UTF-8 names no manifest, and RocksDB reports that.
     let name = match fs::read(database.join("CURRENT")) {
         Ok(name) => String::from_utf8_lossy(&name).into_owned(),
@@ -74,29 +74,30 @@ fn in_use(database: &Path) -> io::Result<Option<PathBuf>> {
 }
 
 /// The offset at which the torn end begins, if there is one: after the last complete record.
-fn torn_at(bytes: &[u8]) -> Option<usize> {
-    let (mut at, mut whole) = (0, 0);
-    let mut split = false;
+fn torn_offset(bytes: &[u8]) -> Option<usize> {
+    let mut offset = 0;
+    let mut complete_end = 0;
+    let mut is_split = false;
     loop {
-        let left = BLOCK - at % BLOCK;
-        if left < HEADER {
-            at += left;
+        let block_rest = BLOCK - offset % BLOCK;
+        if block_rest < HEADER {
+            offset += block_rest;
         }
-        if at >= bytes.len() {
+        if offset >= bytes.len() {
             // RocksDB itself ignores a split record whose last part is missing.
             return None;
         }
-        match record(bytes, at) {
+        match parse_record(bytes, offset) {
             Record::Valid(kind, end) => {
-                match (kind, split) {
-                    (FULL, false) | (LAST, true) => whole = end,
+                match (kind, is_split) {
+                    (FULL, false) | (LAST, true) => complete_end = end,
                     (FIRST, false) | (MIDDLE, true) => {}
                     _ => return None,
                 }
-                split = matches!(kind, FIRST | MIDDLE);
-                at = end;
+                is_split = matches!(kind, FIRST | MIDDLE);
+                offset = end;
             }
-            Record::Torn => return Some(whole),
+            Record::Torn => return Some(complete_end),
             Record::Other => return None,
         }
     }
@@ -109,37 +110,39 @@ enum Record {
     Other,
 }
 
-fn record(bytes: &[u8], at: usize) -> Record {
-    let header = at..at + HEADER;
+fn parse_record(bytes: &[u8], offset: usize) -> Record {
+    let header = offset..offset + HEADER;
     let Some(&[a, b, c, d, low, high, kind]) = bytes.get(header.clone()) else {
         return Record::Other;
     };
     let end = header.end + usize::from(u16::from_le_bytes([low, high]));
-    let Some(summed) = bytes.get(at + 6..end) else {
+    let Some(checksummed) = bytes.get(offset + 6..end) else {
         return Record::Other;
     };
-    let sum = crc32c::crc32c(summed).rotate_right(15).wrapping_add(MASK);
+    let sum = crc32c::crc32c(checksummed)
+        .rotate_right(15)
+        .wrapping_add(MASK);
     let is_intact = sum == u32::from_le_bytes([a, b, c, d]);
     if is_intact && (FULL..=LAST).contains(&kind) {
         Record::Valid(kind, end)
-    } else if !is_intact && has_empty_sector(&bytes[..end], at) {
+    } else if !is_intact && has_empty_sector(&bytes[..end], offset) {
         Record::Torn
     } else {
         Record::Other
     }
 }
 
-/// Whether the bytes from `at` on are all zero within at least one sector.
-fn has_empty_sector(bytes: &[u8], mut at: usize) -> bool {
-    while at < bytes.len() {
-        let next = (at / SECTOR + 1) * SECTOR;
-        if bytes[at..next.min(bytes.len())]
+/// Whether the bytes from `offset` on are all zero within at least one sector.
+fn has_empty_sector(bytes: &[u8], mut offset: usize) -> bool {
+    while offset < bytes.len() {
+        let next = (offset / SECTOR + 1) * SECTOR;
+        if bytes[offset..next.min(bytes.len())]
             .iter()
             .all(|byte| *byte == 0)
         {
             return true;
         }
-        at = next;
+        offset = next;
     }
     false
 }
@@ -154,11 +157,13 @@ mod tests {
         if BLOCK - bytes.len() % BLOCK < HEADER {
             bytes.resize(bytes.len().next_multiple_of(BLOCK), 0);
         }
-        let summed = [&[kind], data].concat();
-        let sum = crc32c::crc32c(&summed).rotate_right(15).wrapping_add(MASK);
+        let checksummed = [&[kind], data].concat();
+        let sum = crc32c::crc32c(&checksummed)
+            .rotate_right(15)
+            .wrapping_add(MASK);
         bytes.extend_from_slice(&sum.to_le_bytes());
         bytes.extend_from_slice(&(data.len() as u16).to_le_bytes());
-        bytes.extend_from_slice(&summed);
+        bytes.extend_from_slice(&checksummed);
     }
 
     fn manifest() -> Vec<u8> {
@@ -170,55 +175,55 @@ mod tests {
     }
 
     #[test]
-    fn what_is_whole_is_left_alone() {
+    fn intact_manifest_is_not_truncated() {
         let mut bytes = manifest();
-        assert_eq!(torn_at(&bytes), None);
+        assert_eq!(torn_offset(&bytes), None);
         let rest = BLOCK - bytes.len() - HEADER;
         append(&mut bytes, FIRST, &vec![7; rest]);
         append(&mut bytes, LAST, &[7; 3000]);
-        assert_eq!(torn_at(&bytes), None);
-        assert_eq!(torn_at(&[]), None);
+        assert_eq!(torn_offset(&bytes), None);
+        assert_eq!(torn_offset(&[]), None);
     }
 
     #[test]
-    fn a_lost_sector_of_the_end_is_cut_away_with_what_follows() {
+    fn lost_sector_truncates_the_tail() {
         let mut bytes = manifest();
         let synced = bytes.len();
         append(&mut bytes, FULL, &[7; 2000]);
         append(&mut bytes, FULL, &[7; 100]);
         let mut cut = 0;
         for sector in synced / SECTOR..bytes.len().div_ceil(SECTOR) {
-            let mut left = bytes.clone();
+            let mut damaged = bytes.clone();
             let range = (sector * SECTOR).max(synced)..((sector + 1) * SECTOR).min(bytes.len());
-            left[range].fill(0);
-            let end = torn_at(&left).unwrap();
+            damaged[range].fill(0);
+            let end = torn_offset(&damaged).unwrap();
             assert!(end == synced || end == synced + HEADER + 2000, "{end}");
             cut += 1;
         }
         assert!(cut > 3);
         // RocksDB knows a file that ends inside of a record.
-        assert_eq!(torn_at(&bytes[..synced + 600]), None);
-        assert_eq!(torn_at(&bytes[..synced + 3]), None);
+        assert_eq!(torn_offset(&bytes[..synced + 600]), None);
+        assert_eq!(torn_offset(&bytes[..synced + 3]), None);
     }
 
     #[test]
-    fn a_record_in_parts_is_cut_away_whole() {
+    fn torn_split_record_is_dropped_entirely() {
         let mut bytes = manifest();
         let synced = bytes.len();
         append(&mut bytes, FIRST, &vec![7; BLOCK - synced - HEADER]);
         let last = bytes.len();
         append(&mut bytes, LAST, &[7; 3000]);
         bytes[last..last + SECTOR].fill(0);
-        assert_eq!(torn_at(&bytes), Some(synced));
+        assert_eq!(torn_offset(&bytes), Some(synced));
     }
 
     #[test]
     fn damage_is_not_repaired() {
         let bytes = manifest();
-        for at in 0..bytes.len() {
+        for offset in 0..bytes.len() {
             let mut flipped = bytes.clone();
-            flipped[at] ^= 1;
-            assert_eq!(torn_at(&flipped), None, "byte {at}");
+            flipped[offset] ^= 1;
+            assert_eq!(torn_offset(&flipped), None, "byte {offset}");
         }
     }
 }

@@ -119,6 +119,7 @@ fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
     table.set_partition_filters(true);
     table.set_pin_top_level_index_and_filter(true);
     table.set_format_version(6);
+
     if matches!(family, Family::Cur | Family::Key) {
         table.set_block_size(SCANNED_BLOCK_BYTES);
     }
@@ -126,19 +127,23 @@ fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
         // Every put asks whether its key is there.
         table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
     }
+
     // A test shows that the text is understood.
-    let options = rocksdb::Options::default().get_options_from_string(OPTIONS_AS_TEXT);
-    let mut options = options.unwrap_or_default();
+    let mut options = rocksdb::Options::default()
+        .get_options_from_string(OPTIONS_AS_TEXT)
+        .unwrap_or_default();
     if family == Family::Cur {
         // Most keys are not in the memtable, and a search of it misses the processor's caches at every step.
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
     }
+
     let files = files_per_merge(family);
     options.set_level_zero_file_num_compaction_trigger(files);
     // With equal triggers RocksDB does not slow writes down. `backlog.rs` does.
     options.set_level_zero_slowdown_writes_trigger(files + STOP_FILES);
     options.set_level_zero_stop_writes_trigger(files + STOP_FILES);
+
     options.set_max_compaction_bytes(MAX_MERGE_BYTES);
     options.set_target_file_size_base(TABLE_BYTES);
     options.set_block_based_table_factory(&table);
@@ -153,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_options_that_are_set_as_text_exist() {
+    fn text_options_are_valid() {
         let options = rocksdb::Options::default().get_options_from_string(OPTIONS_AS_TEXT);
         assert_eq!(options.err(), None);
     }

@@ -14,7 +14,7 @@ use crate::{
     backlog::Backlog,
     deletions,
     rocks::{Database, engine_error, handle},
-    snapshot::Stored,
+    snapshot::DbSnapshot,
 };
 
 /// From here on the queue is worth a wake-up. In a larger write, each row lies closer to the one before, and costs less.
@@ -50,7 +50,7 @@ pub(crate) struct Queue {
 }
 
 struct State {
-    rows: Layered<Stored>,
+    rows: Layered<DbSnapshot>,
     bytes: usize,
     /// The part of the queue that is not being inserted.
     waiting: Size,
@@ -59,7 +59,7 @@ struct State {
 impl Queue {
     pub fn new(database: Arc<Database>) -> Self {
         let rows = Layered {
-            base: Stored::of(&database),
+            base: DbSnapshot::of(&database),
             batches: Arc::default(),
         };
         Self {
@@ -83,7 +83,7 @@ impl Queue {
     }
 
     /// The state after the last batch.
-    pub fn rows(&self) -> Layered<Stored> {
+    pub fn rows(&self) -> Layered<DbSnapshot> {
         self.state.lock().rows.clone()
     }
 
@@ -114,7 +114,8 @@ impl Queue {
 
     fn is_full(&self) -> bool {
         let state = self.state.lock();
-        let (batches, bytes) = (state.rows.batches.len(), state.bytes);
+        let batches = state.rows.batches.len();
+        let bytes = state.bytes;
         Size { batches, bytes }.reaches(FULL)
     }
 
@@ -134,14 +135,17 @@ impl Queue {
         if batches.is_empty() {
             return Ok(());
         }
+
         let mut rows = rocksdb::WriteBatch::with_capacity_bytes(bytes);
         for family in Family::ALL {
             let handle = handle(db, family)?;
             let mut changes = last_changes(&batches, family);
             // Range tombstones would slow the lookups in the other families.
             if family == Family::Hist {
-                let deleted = changes.extract_if(.., |(_, value)| value.is_none());
-                let deleted: Vec<_> = deleted.map(|(key, _)| key).collect();
+                let deleted: Vec<_> = changes
+                    .extract_if(.., |(_, value)| value.is_none())
+                    .map(|(key, _)| key)
+                    .collect();
                 deletions::add(db, handle, &deleted, &mut rows);
             }
             for (key, value) in changes {
@@ -151,12 +155,14 @@ impl Queue {
                 }
             }
         }
+
         let mut options = WriteOptions::default();
         // The raft log is the log.
         options.disable_wal(true);
-        let written = db.write_opt(rows, &options);
-        written.map_err(|cause| engine_error("write a batch", &cause))?;
-        let base = Stored::of(&self.database);
+        db.write_opt(rows, &options)
+            .map_err(|cause| engine_error("write a batch", &cause))?;
+
+        let base = DbSnapshot::of(&self.database);
         let mut state = self.state.lock();
         let batches = state.rows.batches[batches.len()..].into();
         let before = std::mem::replace(&mut state.rows, Layered { base, batches });

@@ -34,7 +34,7 @@ use crate::{
 /// What RocksDB locks in the folder of a database.
 const LOCK: &str = "LOCK";
 /// What to do about a file that is damaged.
-const REPLACE: &str = "A file of this member's engine is damaged, so the member exits rather than \
+const DAMAGE_ADVICE: &str = "A file of this member's engine is damaged, so the member exits rather than \
                        serve wrong data. Check its disk; remove the member from the cluster, delete \
                        its data directory and add it again, or restore a snapshot if it is the \
                        only member";
@@ -57,7 +57,7 @@ pub struct RocksEngine {
 /// An open database. The fields are dropped in this order: the database is closed, then its folder may go.
 pub(crate) struct Database {
     pub db: DB,
-    place: Location,
+    location: Location,
 }
 
 /// Where a database is on disk.
@@ -87,9 +87,10 @@ impl Drop for Location {
 }
 
 impl RocksEngine {
-    fn new(db: DB, place: Location) -> Self {
-        let queue = Arc::new(Queue::new(Arc::new(Database { db, place })));
-        let (to_drain, to_flush) = (Arc::clone(&queue), Arc::clone(&queue));
+    fn new(db: DB, location: Location) -> Self {
+        let queue = Arc::new(Queue::new(Arc::new(Database { db, location })));
+        let to_drain = Arc::clone(&queue);
+        let to_flush = Arc::clone(&queue);
         Self {
             writer: Worker::new("engine-write", move || to_drain.drain()),
             flusher: Worker::new("engine-flush", move || flush(&to_flush)),
@@ -146,11 +147,11 @@ impl RocksEngine {
     pub fn open_to_read(folder: &Path, options: &Options) -> Result<Self, OpenError> {
         let path = layout::existing_folder(folder)?;
         let lock = path.join(LOCK);
-        let held = File::open(&lock).and_then(|file| {
+        let lock_file = File::open(&lock).and_then(|file| {
             fcntl_lock(&file, FlockOperation::NonBlockingLockShared)?;
             Ok(file)
         });
-        let held = held.map_err(|cause| match cause.kind() {
+        let lock_file = lock_file.map_err(|cause| match cause.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::PermissionDenied => {
                 OpenError::Busy { path: path.clone() }
             }
@@ -159,19 +160,19 @@ impl RocksEngine {
         if let Some(torn) = manifest::find_torn(&path).map_err(layout::io_error("read", &path))? {
             return Err(OpenError::Torn { path: torn });
         }
-        Self::open_read_only(path, Some(held), options)
+        Self::open_read_only(path, Some(lock_file), options)
     }
 
     pub(crate) fn open_read_only(
         path: PathBuf,
-        held: Option<File>,
+        lock_file: Option<File>,
         options: &Options,
     ) -> Result<Self, OpenError> {
         let (db, families) = database_options(options, false);
-        let db = DB::open_cf_descriptors_read_only(&db, &path, families, false);
-        let db = db.map_err(open_error(&path))?;
-        let place = Location::Read(path, held);
-        Ok(Self::new(db, place))
+        let db = DB::open_cf_descriptors_read_only(&db, &path, families, false)
+            .map_err(open_error(&path))?;
+        let location = Location::Read(path, lock_file);
+        Ok(Self::new(db, location))
     }
 
     /// Reads every row of the database, so that RocksDB verifies the checksum of every data block. Returns the number
@@ -184,15 +185,14 @@ impl RocksEngine {
         for family in Family::ALL {
             let mut options = ReadOptions::default();
             options.fill_cache(false);
-            let all = scan(
+            let mut cursor = scan(
                 self.drained_db()?,
                 options,
                 family,
                 b"",
                 None,
                 Direction::Ascending,
-            );
-            let mut cursor = all?;
+            )?;
             while cursor.is_valid() {
                 rows += 1;
                 cursor.next()?;
@@ -202,8 +202,8 @@ impl RocksEngine {
     }
 
     fn open_database(path: PathBuf, options: &Options) -> Result<Self, OpenError> {
-        let repaired = manifest::truncate_torn_end(&path);
-        repaired.map_err(layout::io_error("repair the manifest in", &path))?;
+        manifest::truncate_torn_end(&path)
+            .map_err(layout::io_error("repair the manifest in", &path))?;
         // Not every file system takes direct I/O; where it does, flushes and compactions stay out
         // of the page cache and out of the way of the log's fsyncs.
         let db = match open(&path, options, true) {
@@ -211,8 +211,8 @@ impl RocksEngine {
             opened => opened,
         };
         let db = db.map_err(open_error(&path))?;
-        let place = Location::Served(path);
-        Ok(Self::new(db, place))
+        let location = Location::Served(path);
+        Ok(Self::new(db, location))
     }
 
     pub(crate) fn db(&self) -> &DB {
@@ -234,7 +234,7 @@ impl RocksEngine {
     }
 
     pub(crate) fn path(&self) -> &Path {
-        self.queue.database().place.path()
+        self.queue.database().location.path()
     }
 
     /// The number of background flushes and compactions that failed since the engine was opened. After one, data is
@@ -277,17 +277,19 @@ impl RocksEngine {
         count.ok().flatten().unwrap_or_default()
     }
 
-    fn sum_of(&self, property: &str) -> u64 {
-        figures(self.db(), property).map(|(_, figure)| figure).sum()
+    fn sum_property(&self, property: &str) -> u64 {
+        family_properties(self.db(), property)
+            .map(|(_, value)| value)
+            .sum()
     }
 }
 
 /// A property of each family. Such figures steer flushes and pauses, and feed metrics. RocksDB's own limits hold without
 /// them, so a family whose figure is missing is left out.
-pub(crate) fn figures(db: &DB, property: &str) -> impl Iterator<Item = (Family, u64)> {
+pub(crate) fn family_properties(db: &DB, property: &str) -> impl Iterator<Item = (Family, u64)> {
     Family::ALL.into_iter().filter_map(move |family| {
-        let figure = db.property_int_value_cf(handle(db, family).ok()?, property);
-        Some((family, figure.ok()??))
+        let value = db.property_int_value_cf(handle(db, family).ok()?, property);
+        Some((family, value.ok()??))
     })
 }
 
@@ -316,7 +318,7 @@ pub(crate) fn engine_error(action: impl Into<String>, cause: &rocksdb::Error) ->
     // A missing file was lost, or the reference to it is damaged.
     let is_damage = cause.kind() == ErrorKind::Corruption || message.contains("No such file");
     let (cause, fault) = if is_damage {
-        (format!("{message}. {REPLACE}"), Fault::Data)
+        (format!("{message}. {DAMAGE_ADVICE}"), Fault::Data)
     } else {
         let fault = fault_of_message(&message);
         (message, fault)
@@ -331,8 +333,10 @@ pub(crate) fn engine_error(action: impl Into<String>, cause: &rocksdb::Error) ->
 fn flush(queue: &Queue) -> Result<(), EngineError> {
     queue.drain()?;
     let db = &queue.database().db;
-    let families = Family::ALL.into_iter().map(|family| handle(db, family));
-    let families: Result<Vec<_>, _> = families.collect();
+    let families: Result<Vec<_>, _> = Family::ALL
+        .into_iter()
+        .map(|family| handle(db, family))
+        .collect();
     let mut options = FlushOptions::default();
     options.set_wait(true);
     failpoint::BEFORE_COMMIT.hit();
@@ -396,11 +400,11 @@ impl Engine for RocksEngine {
     }
 
     fn unflushed_bytes(&self) -> u64 {
-        self.sum_of("rocksdb.cur-size-all-mem-tables") + self.queue.bytes() as u64
+        self.sum_property("rocksdb.cur-size-all-mem-tables") + self.queue.bytes() as u64
     }
 
     fn disk_bytes(&self) -> u64 {
-        self.sum_of("rocksdb.total-sst-files-size")
+        self.sum_property("rocksdb.total-sst-files-size")
     }
 
     fn defragment(&self) -> Result<(), EngineError> {
@@ -533,7 +537,7 @@ mod tests {
 
     /// Each batch moves a row and counts. A reader that saw a batch twice, or in part, would find another row.
     #[test]
-    fn snapshots_are_whole_while_the_queue_is_drained_and_the_queue_is_bounded() {
+    fn snapshots_stay_consistent_while_queue_drains() {
         const BATCHES: u32 = 5000;
         let mut bench = on_disk();
         let engine = bench.open();
@@ -541,8 +545,9 @@ mod tests {
             let rows = engine.snapshot().unwrap();
             assert!(rows.0.batches.len() <= 256);
             let count = rows.get(Family::Meta, b"count").unwrap();
-            let cursor = rows.scan(Family::Cur, b"", None, Direction::Descending);
-            let cursor = cursor.unwrap();
+            let cursor = rows
+                .scan(Family::Cur, b"", None, Direction::Descending)
+                .unwrap();
             assert_eq!(cursor.key(), count.unwrap_or_default());
         };
         std::thread::scope(|scope| {
@@ -573,12 +578,13 @@ mod tests {
     /// One thread requests flushes while another writes faster than RocksDB flushes. RocksDB's own background flush
     /// would wait for the previous one, and fail while writes are stopped.
     #[test]
-    fn a_background_flush_never_blocks_its_caller() {
+    fn background_flush_never_blocks_caller() {
         const ROW_BYTES: usize = 1 << 20;
         const ROWS: u32 = 300;
         let mut bench = on_disk();
         let engine = bench.open();
         let value = noise(ROW_BYTES);
+
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| {
                 for row in 0..ROWS {
@@ -597,6 +603,7 @@ mod tests {
             // A flush of full memtables takes longer than this.
             assert!(longest < Duration::from_millis(200), "{longest:?}");
         });
+
         let last = (ROWS - 1).to_be_bytes();
         engine.flush_all(false).unwrap();
         let began = Instant::now();
@@ -610,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_engine_is_opened_again_at_once() {
+    fn closed_engine_reopens_immediately() {
         let mut bench = on_disk();
         let folder = bench.folder();
         for round in 0..5 {
@@ -638,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_that_was_built_takes_the_place_of_the_one_that_serves() {
+    fn built_engine_replaces_the_current_one() {
         let mut bench = on_disk();
         let folder = bench.folder();
         layout::record_owner(&folder, "member 1").unwrap();
@@ -646,15 +653,18 @@ mod tests {
         let old = with_row(RocksEngine::open(&folder, &options).unwrap(), "old");
         old.flush_all(true).unwrap();
         let old_path = old.db().path().to_owned();
+
         let new = with_row(RocksEngine::build(&folder, 12, &options).unwrap(), "new");
         assert_eq!(row(&old).unwrap(), "old");
         let crashed = bench.folder();
         copy(&folder, &crashed);
+
         new.make_current().unwrap();
         let snapshot = old.snapshot().unwrap();
         drop(old);
         assert_eq!(row(&snapshot).unwrap(), "old", "a reader lost its engine");
         assert!(old_path.exists());
+
         // What a process leaves that died now, with both open.
         let switched = bench.folder();
         copy(&folder, &switched);
@@ -664,19 +674,25 @@ mod tests {
             "the old database has no readers and is still there"
         );
         drop(new);
+
         for (folder, expected) in [(folder, "new"), (switched, "new"), (crashed, "old")] {
             let engine = RocksEngine::open(&folder, &options).unwrap();
             assert_eq!(row(&engine).unwrap(), expected);
-            let left = fs::read_dir(&folder).unwrap();
-            let left = left.filter(|entry| entry.as_ref().unwrap().path().is_dir());
-            assert_eq!(left.count(), 1, "a database that is not in use was left");
+            let databases = fs::read_dir(&folder)
+                .unwrap()
+                .filter(|entry| entry.as_ref().unwrap().path().is_dir());
+            assert_eq!(
+                databases.count(),
+                1,
+                "a database that is not in use was left"
+            );
             layout::record_owner(&folder, "member 1").unwrap();
             assert!(layout::record_owner(&folder, "member 2").is_err());
         }
     }
 
     #[test]
-    fn an_engine_that_is_not_taken_leaves_nothing() {
+    fn dropped_built_engine_leaves_no_files() {
         let mut bench = on_disk();
         let folder = bench.folder();
         let options = Options::default();
@@ -703,7 +719,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_row_is_an_error_and_not_a_missing_one() {
+    fn damaged_row_is_an_error() {
         let mut bench = on_disk();
         let folder = bench.folder();
         let engine = RocksEngine::open(&folder, &Options::default()).unwrap();

@@ -14,7 +14,7 @@ const READ_AHEAD_BYTES: usize = 256 << 10;
 
 /// An immutable state of the engine. Clones share it; the last one releases it.
 #[derive(Clone)]
-pub struct RocksSnapshot(pub(crate) Layered<Stored>);
+pub struct RocksSnapshot(pub(crate) Layered<DbSnapshot>);
 
 impl RocksSnapshot {
     /// The same snapshot, but its reads do not fill the block cache. Use it to read everything once.
@@ -63,12 +63,12 @@ mod held {
 
 /// A snapshot of RocksDB. It keeps the database open.
 #[derive(Clone)]
-pub(crate) struct Stored {
+pub(crate) struct DbSnapshot {
     held: Arc<held::Held>,
     fills_cache: bool,
 }
 
-impl Stored {
+impl DbSnapshot {
     pub fn of(database: &Arc<Database>) -> Self {
         let held = held::Held::new(Arc::clone(database), |database| database.db.snapshot());
         Self {
@@ -89,7 +89,7 @@ impl Stored {
     }
 }
 
-impl Read for Stored {
+impl Read for DbSnapshot {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         get(self.db(), family, key, &self.options())
     }
@@ -128,8 +128,9 @@ pub(crate) fn get(
     key: &[u8],
     options: &ReadOptions,
 ) -> Result<Option<Bytes>, EngineError> {
-    let row = db.get_pinned_cf_opt(handle(db, family)?, key, options);
-    let row = row.map_err(family_error("read a row", family))?;
+    let row = db
+        .get_pinned_cf_opt(handle(db, family)?, key, options)
+        .map_err(family_error("read a row", family))?;
     Ok(row.map(|row| Bytes::copy_from_slice(&row)))
 }
 

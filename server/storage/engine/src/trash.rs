@@ -74,8 +74,9 @@ mod tests {
     use crate::{Options, RocksEngine};
 
     fn files(database: &Path, extension: &str) -> Vec<PathBuf> {
-        let all = fs::read_dir(database).unwrap();
-        all.map(|entry| entry.unwrap().path())
+        fs::read_dir(database)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
             .filter(|path| path.extension().is_some_and(|end| end == extension))
             .collect()
     }
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_table_goes_through_the_trash_and_stays_in_a_checkpoint() {
+    fn replaced_table_survives_in_checkpoint() {
         let folder = tempfile::tempdir().unwrap();
         let engine = engine_with_a_table(folder.path());
         let checkpoint = engine.checkpoint().unwrap();
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_freed_in_pieces_where_links_are_counted() {
+    fn table_is_freed_in_pieces() {
         let folder = tempfile::tempdir().unwrap();
         let engine = engine_with_a_table(folder.path());
         let [table] = files(engine.path(), "sst").try_into().unwrap();
@@ -140,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_removal_of_a_checkpoint_leaves_the_tables_of_the_engine() {
+    fn slow_checkpoint_removal_spares_live_tables() {
         let folder = tempfile::tempdir().unwrap();
         let engine = engine_with_a_table(folder.path());
         let checkpoint = engine.checkpoint().unwrap();
@@ -151,14 +152,14 @@ mod tests {
     }
 
     #[test]
-    fn a_start_deletes_the_trash_of_a_crash_and_a_reader_does_not() {
+    fn only_writable_open_empties_the_trash() {
         let folder = tempfile::tempdir().unwrap();
         let database = engine_with_a_table(folder.path()).path().to_owned();
-        let left = database.join("000003.sst.trash");
-        fs::write(&left, "rows").unwrap();
+        let leftover = database.join("000003.sst.trash");
+        fs::write(&leftover, "rows").unwrap();
 
         drop(RocksEngine::open_to_read(folder.path(), &Options::default()).unwrap());
-        assert!(left.exists());
+        assert!(leftover.exists());
         let engine = RocksEngine::open(folder.path(), &Options::default()).unwrap();
         wait_for_empty_trash(&database);
         assert_eq!(engine.get(Family::Key, b"a").unwrap().unwrap(), "b");

@@ -61,14 +61,17 @@ impl Worker {
 
     fn start(&self) -> Result<Running, EngineError> {
         let (requests, inbox) = sync_channel(1);
-        let (job, failed) = (Arc::clone(&self.job), Arc::clone(&self.failed));
+        let job = Arc::clone(&self.job);
+        let failed = Arc::clone(&self.failed);
         let run = move || {
             if let Err(error) = inbox.iter().try_for_each(|()| job()) {
                 failed.get_or_init(|| error);
             }
         };
-        let thread = thread::Builder::new().name(self.name.into()).spawn(run);
-        let thread = thread.map_err(|cause| EngineError::new("start a thread", cause))?;
+        let thread = thread::Builder::new()
+            .name(self.name.into())
+            .spawn(run)
+            .map_err(|cause| EngineError::new("start a thread", cause))?;
         Ok(Running { requests, thread })
     }
 }
@@ -89,10 +92,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_request_reports_the_failure_of_a_job() {
+    fn later_request_reports_job_failure() {
         let error = EngineError::new("write", "the disk is gone");
-        let of_job = error.clone();
-        let worker = Worker::new("test", move || Err(of_job.clone()));
+        let job_error = error.clone();
+        let worker = Worker::new("test", move || Err(job_error.clone()));
         let reported = std::iter::repeat_with(|| worker.request()).find_map(Result::err);
         assert_eq!(reported, Some(error));
     }

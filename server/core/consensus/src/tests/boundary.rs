@@ -24,8 +24,8 @@ fn message(kind: MessageType) -> Message {
 }
 
 #[test]
-fn what_raft_or_etcd_could_not_take_is_refused() {
-    let of = |index: u64, term: u64| Message {
+fn malformed_messages_are_refused() {
+    let append = |index: u64, term: u64| Message {
         index: Some(3),
         log_term: Some(1),
         entries: vec![entry(index, term, "x")],
@@ -38,6 +38,7 @@ fn what_raft_or_etcd_could_not_take_is_refused() {
         }],
         ..message(MessageType::MsgProp)
     };
+
     let malformed = [
         Message {
             to: Some(3),
@@ -68,14 +69,17 @@ fn what_raft_or_etcd_could_not_take_is_refused() {
         message(MessageType::MsgCheckQuorum),
         message(MessageType::MsgProp),
         message(MessageType::MsgReadIndex),
+        // Empty data, a membership change that does not decode, and a ConfChangeV2.
         proposal(0, ""),
         proposal(1, "no change"),
         proposal(2, "x"),
-        of(5, 1),
-        of(3, 1),
-        of(4, 0),
-        of(4, 51),
+        // After entry 3 of term 1: a gap, an overlap, a falling term, and a term above the message's.
+        append(5, 1),
+        append(3, 1),
+        append(4, 0),
+        append(4, 51),
     ];
+
     let mut cluster = Cluster::new(&[1, 2, 3]);
     for bad in malformed {
         let before = cluster.node(1).driver.status();
@@ -86,7 +90,7 @@ fn what_raft_or_etcd_could_not_take_is_refused() {
         );
         assert_eq!(cluster.node(1).driver.status(), before, "{bad:?}");
     }
-    assert_eq!(cluster.node(1).driver.step(of(4, 1)), Ok(()));
+    assert_eq!(cluster.node(1).driver.step(append(4, 1)), Ok(()));
 }
 
 fn snapshot(index: u64, term: u64, voters: &[u64], learners: &[u64]) -> Message {
@@ -108,7 +112,7 @@ fn snapshot(index: u64, term: u64, voters: &[u64], learners: &[u64]) -> Message 
     }
 }
 
-fn with(mut message: Message, change: impl Fn(&mut SnapshotMetadata)) -> Message {
+fn with_metadata(mut message: Message, change: impl Fn(&mut SnapshotMetadata)) -> Message {
     let snapshot = message.snapshot.as_mut().unwrap();
     change(snapshot.metadata.as_mut().unwrap());
     message
@@ -116,8 +120,8 @@ fn with(mut message: Message, change: impl Fn(&mut SnapshotMetadata)) -> Message
 
 /// Each of these would make raft-rs panic, or acknowledge a snapshot that it did not restore.
 #[test]
-fn snapshots_that_raft_could_not_take_are_refused() {
-    let good = snapshot(9, 4, &[3, 1, 2], &[5]);
+fn malformed_snapshots_are_refused() {
+    let valid = snapshot(9, 4, &[3, 1, 2], &[5]);
     let joint = |members: &mut ConfState| members.voters_outgoing = vec![1];
     let staged = |members: &mut ConfState| members.learners_next = vec![2];
     let malformed = [
@@ -126,11 +130,11 @@ fn snapshots_that_raft_could_not_take_are_refused() {
             snapshot: Some(Snapshot::default()),
             ..message(MessageType::MsgSnap)
         },
-        with(good.clone(), |metadata| metadata.conf_state = None),
-        with(good.clone(), |metadata| {
+        with_metadata(valid.clone(), |metadata| metadata.conf_state = None),
+        with_metadata(valid.clone(), |metadata| {
             joint(metadata.conf_state.as_mut().unwrap())
         }),
-        with(good.clone(), |metadata| {
+        with_metadata(valid.clone(), |metadata| {
             staged(metadata.conf_state.as_mut().unwrap())
         }),
         // Without a term this index, of no entry, would match to raft-rs.
@@ -150,15 +154,16 @@ fn snapshots_that_raft_could_not_take_are_refused() {
         snapshot(9, 4, &[2, 3], &[4]),
         Message {
             term: Some(0),
-            ..good.clone()
+            ..valid.clone()
         },
         Message {
             from: Some(1),
-            ..good.clone()
+            ..valid.clone()
         },
     ];
+
     let mut cluster = Cluster::new(&[1, 2, 3]);
-    cluster.cut_off = [2, 3].into();
+    cluster.isolated = [2, 3].into();
     for bad in malformed {
         let before = cluster.node(1).driver.status();
         let refused = cluster.node(1).driver.step(bad.clone());
@@ -166,10 +171,12 @@ fn snapshots_that_raft_could_not_take_are_refused() {
         assert!(expected, "{bad:?}: {refused:?}");
         assert_eq!(cluster.node(1).driver.status(), before, "{bad:?}");
     }
+
     // From a different log: the entry at that index differs, or an earlier entry has a newer term.
     let refused = cluster.node(1).driver.step(snapshot(3, 4, &[1], &[]));
     assert_eq!(refused, Err(Error::Diverged { from: 2, index: 3 }));
-    assert_eq!(cluster.node(1).driver.step(good.clone()), Ok(()));
+
+    assert_eq!(cluster.node(1).driver.step(valid.clone()), Ok(()));
     cluster.settle();
     assert_eq!(cluster.node(1).installed, [9]);
     let members = cluster.node(1).driver.conf_state();
@@ -195,7 +202,7 @@ fn snapshots_that_raft_could_not_take_are_refused() {
 }
 
 #[test]
-fn each_refusal_says_what_it_is() {
+fn each_refusal_has_its_own_error() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let step = |cluster: &mut Cluster, message| cluster.node(1).driver.step(message).unwrap_err();
     for kind in [
@@ -203,38 +210,41 @@ fn each_refusal_says_what_it_is() {
         MessageType::MsgReadIndex,
         MessageType::MsgTransferLeader,
     ] {
-        let stranger = Message {
+        let from_non_member = Message {
             from: Some(9),
             entries: vec![entry(0, 0, "x")],
             ..message(kind)
         };
         assert_eq!(
-            step(&mut cluster, stranger),
+            step(&mut cluster, from_non_member),
             Error::UnknownPeer(9),
             "{kind:?}"
         );
     }
+
     for kind in [
         MessageType::MsgAppResp,
         MessageType::MsgVoteResp,
         MessageType::MsgHeartbeatResp,
     ] {
-        let stranger = Message {
+        let from_non_member = Message {
             from: Some(9),
             ..message(kind)
         };
         assert_eq!(
-            step(&mut cluster, stranger),
+            step(&mut cluster, from_non_member),
             Error::UnknownPeer(9),
             "{kind:?}"
         );
     }
+
     let lost = Message {
         commit: Some(100),
         ..message(MessageType::MsgHeartbeat)
     };
     let refused = step(&mut cluster, lost);
     assert!(refused.is_fatal() && matches!(refused, Error::LogLost { last_index: 3, .. }));
+
     let other_cluster = Message {
         index: Some(0),
         log_term: Some(0),
@@ -243,9 +253,11 @@ fn each_refusal_says_what_it_is() {
     };
     let refused = step(&mut cluster, other_cluster);
     assert_eq!(refused, Error::Diverged { from: 2, index: 1 });
+
     // A transfer that reaches a follower would make raft-rs panic when it forwards it.
     let transfer = message(MessageType::MsgTransferLeader);
     assert_eq!(step(&mut cluster, transfer), Error::NoLeader);
+
     let remove = change(proto::raftpb::ConfChangeType::ConfChangeRemoveNode, 3);
     cluster.node(1).driver.apply_conf_change(&remove).unwrap();
     let vote = Message {
@@ -305,9 +317,9 @@ proptest! {
     /// Whatever comes, raft does not panic, except where its own rules are broken beyond what any
     /// single message shows.
     #[test]
-    fn no_message_makes_raft_panic(messages in prop::collection::vec((any_message(), any::<bool>()), 0..40)) {
+    fn no_message_makes_a_follower_panic(messages in prop::collection::vec((any_message(), any::<bool>()), 0..40)) {
         let mut cluster = Cluster::new(&[1, 2, 3]);
-        cluster.cut_off = [2, 3].into();
+        cluster.isolated = [2, 3].into();
         for (message, tick) in messages {
             if let Err(refused) = cluster.node(1).driver.step(message)
                 && refused.is_fatal()
@@ -327,7 +339,7 @@ proptest! {
         let leader = cluster.leader();
         cluster.propose(leader, "a");
         let peers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-        cluster.cut_off = peers.into_iter().collect();
+        cluster.isolated = peers.into_iter().collect();
         for (mut message, tick) in messages {
             message.to = Some(leader);
             if let Err(refused) = cluster.node(leader).driver.step(message)

@@ -9,7 +9,7 @@ use proto::raftpb::{
     Snapshot, SnapshotMetadata,
 };
 
-use super::cluster::{Disk, Step, boot, bootstrapped, change, is, steps};
+use super::cluster::{Disk, Step, boot, bootstrapped, change, has_type, steps};
 use crate::{Append, Config, Driver, Error, Output, Role};
 
 const EVENTS: usize = 12_000;
@@ -51,8 +51,8 @@ struct Member {
     state: State,
     flushed: State,
     to_apply: Vec<Step>,
-    hangs: bool,
-    age: usize,
+    disk_hangs: bool,
+    oldest_write_age: usize,
 }
 
 #[derive(Default)]
@@ -60,7 +60,7 @@ struct World {
     members: BTreeMap<u64, Member>,
     network: Vec<Message>,
     /// Nothing reaches these, nor comes from them.
-    cut_off: BTreeSet<u64>,
+    isolated: BTreeSet<u64>,
     random: u64,
     seed: u64,
     next_id: u64,
@@ -70,7 +70,7 @@ struct World {
     next_read: u64,
     /// The least index that each read must have.
     reads: BTreeMap<u64, u64>,
-    answered: usize,
+    answered_reads: usize,
     /// What snapshots hold, by index. It does not travel with the messages.
     saved: BTreeMap<u64, State>,
     installed: usize,
@@ -113,13 +113,14 @@ impl World {
             flushed: state.clone(),
             state,
             to_apply: Vec::new(),
-            hangs: false,
-            age: 0,
+            disk_hangs: false,
+            oldest_write_age: 0,
         };
         self.members.insert(id, member);
     }
 
     fn draw(&mut self, below: usize) -> usize {
+        // Knuth's linear congruential generator.
         self.random = self
             .random
             .wrapping_mul(6364136223846793005)
@@ -127,7 +128,7 @@ impl World {
         (self.random >> 33) as usize % below.max(1)
     }
 
-    fn one(&mut self) -> u64 {
+    fn random_member(&mut self) -> u64 {
         let ids: Vec<u64> = self.members.keys().copied().collect();
         let drawn = self.draw(ids.len());
         ids[drawn]
@@ -137,8 +138,8 @@ impl World {
         self.members.get_mut(&id).unwrap()
     }
 
-    fn event(&mut self) {
-        let id = self.one();
+    fn run_random_event(&mut self) {
+        let id = self.random_member();
         match self.draw(1000) {
             0..300 => self.poll(id),
             300..520 => (0..8).for_each(|_| self.deliver()),
@@ -153,36 +154,36 @@ impl World {
             }
             962..970 => self.compact(id),
             970..974 => self.crash(id),
-            974..980 => self.member(id).hangs ^= true,
+            974..980 => self.member(id).disk_hangs ^= true,
             980..988 => {
-                let to = self.one();
+                let to = self.random_member();
                 self.member(id).driver.transfer_leader(to);
             }
             988..990 => self.member(id).driver.report_unreachable(1),
-            990..992 => drop(self.cut_off.insert(id)),
-            992..996 => self.cut_off.clear(),
+            990..992 => drop(self.isolated.insert(id)),
+            992..996 => self.isolated.clear(),
             _ => self.change(id),
         }
     }
 
     fn poll(&mut self, id: u64) {
         while let Some(output) = self.member(id).driver.poll() {
-            self.take(id, output);
+            self.handle_output(id, output);
         }
         let status = self.member(id).driver.status();
         if status.role == Role::Leader {
-            let leads = *self.leaders.entry(status.term).or_insert(id);
-            assert_eq!(leads, id, "two leaders in term {}", status.term);
+            let leader = *self.leaders.entry(status.term).or_insert(id);
+            assert_eq!(leader, id, "two leaders in term {}", status.term);
         }
     }
 
-    fn take(&mut self, id: u64, mut output: Output) {
+    fn handle_output(&mut self, id: u64, mut output: Output) {
         let steps = steps(&mut output);
         self.network.extend(output.send);
         for read in output.reads {
-            let least = self.reads[&read.ctx];
-            assert!(read.index >= least, "stale read {read:?}, {least}");
-            self.answered += 1;
+            let min_index = self.reads[&read.ctx];
+            assert!(read.index >= min_index, "stale read {read:?}, {min_index}");
+            self.answered_reads += 1;
         }
         let member = self.member(id);
         member.writes.extend(output.append);
@@ -193,11 +194,11 @@ impl World {
             member.driver.report_fetched(request, entries).unwrap();
         }
         for peer in output.needs_snapshot {
-            self.offer(id, peer);
+            self.offer_snapshot(id, peer);
         }
     }
 
-    fn offer(&mut self, id: u64, peer: u64) {
+    fn offer_snapshot(&mut self, id: u64, peer: u64) {
         let chance = self.draw(4);
         let member = self.members.get_mut(&id).unwrap();
         if chance == 0 {
@@ -238,14 +239,14 @@ impl World {
             _ => self.network.remove(drawn),
         };
         match self.draw(20) {
-            0 => self.report(&message, false),
+            0 => self.report_snapshot(&message, false),
             _ => self.step(message),
         }
     }
 
     /// Reports the result of a snapshot to its sender.
-    fn report(&mut self, message: &Message, ok: bool) {
-        if is(message, MessageType::MsgSnap)
+    fn report_snapshot(&mut self, message: &Message, ok: bool) {
+        if has_type(message, MessageType::MsgSnap)
             && let Some(sender) = self.members.get_mut(&message.from.unwrap())
         {
             let to = message.to.unwrap();
@@ -255,28 +256,29 @@ impl World {
 
     fn step(&mut self, message: Message) {
         let bytes = message.encode_to_vec();
-        let (from, to) = (message.from.unwrap(), message.to.unwrap());
-        let cut_off = self.cut_off.contains(&from) || self.cut_off.contains(&to);
-        self.report(&message, !cut_off && self.members.contains_key(&to));
-        if cut_off {
+        let from = message.from.unwrap();
+        let to = message.to.unwrap();
+        let isolated = self.isolated.contains(&from) || self.isolated.contains(&to);
+        self.report_snapshot(&message, !isolated && self.members.contains_key(&to));
+        if isolated {
             return;
         }
         let message = Message::decode(&bytes[..]).unwrap();
         if let Some(member) = self.members.get_mut(&to)
             && let Err(refused) = member.driver.step(message)
         {
-            let wrong = refused.is_fatal() || matches!(refused, Error::Malformed { .. });
-            assert!(!wrong, "{refused}");
+            let is_unexpected = refused.is_fatal() || matches!(refused, Error::Malformed { .. });
+            assert!(!is_unexpected, "{refused}");
         }
     }
 
     fn finish_write(&mut self, id: u64) {
         let member = self.member(id);
-        if member.hangs || member.writes.is_empty() {
+        if member.disk_hangs || member.writes.is_empty() {
             return;
         }
         let append = member.writes.remove(0);
-        member.age = 0;
+        member.oldest_write_age = 0;
         member.disk.write(&append);
         if append.must_sync {
             member.durable = member.disk.clone();
@@ -286,10 +288,10 @@ impl World {
     }
 
     fn apply(&mut self, id: u64) {
-        let take = self.draw(4);
+        let count = self.draw(4);
         let member = self.members.get_mut(&id).unwrap();
-        let take = take.min(member.to_apply.len());
-        for step in member.to_apply.drain(..take) {
+        let count = count.min(member.to_apply.len());
+        for step in member.to_apply.drain(..count) {
             let entry = match step {
                 Step::Apply(entry) => entry,
                 Step::Install(snapshot) => {
@@ -304,6 +306,7 @@ impl World {
                     continue;
                 }
             };
+
             let index = entry.index.unwrap();
             assert_eq!(index, member.state.applied + 1);
             member.state.applied = index;
@@ -324,22 +327,27 @@ impl World {
                 // removed and deleted member.
                 member.flushed = member.state.clone();
             }
-            let now = (entry, member.state.conf_state.clone());
-            let before = self.history.entry(index).or_insert_with(|| now.clone());
-            assert_eq!(*before, now, "member {id} applied something else");
+
+            let applied = (entry, member.state.conf_state.clone());
+            let first_applied = self.history.entry(index).or_insert_with(|| applied.clone());
+            assert_eq!(
+                *first_applied, applied,
+                "member {id} applied something else"
+            );
         }
+
         let applied = member.state.applied;
         member.driver.report_applied(applied);
     }
 
     fn tick(&mut self, id: u64) {
         let member = self.member(id);
-        member.age = if member.writes.is_empty() {
+        member.oldest_write_age = if member.writes.is_empty() {
             0
         } else {
-            member.age + 1
+            member.oldest_write_age + 1
         };
-        member.driver.tick(member.age);
+        member.driver.tick(member.oldest_write_age);
     }
 
     fn propose(&mut self, id: u64) {
@@ -349,10 +357,10 @@ impl World {
 
     fn read(&mut self, id: u64) {
         // Everything that any member has applied was acknowledged before.
-        let least = self.history.keys().last().copied().unwrap_or_default();
+        let min_index = self.history.keys().last().copied().unwrap_or_default();
         self.next_read += 1;
         let ctx = self.next_read;
-        self.reads.insert(ctx, least);
+        self.reads.insert(ctx, min_index);
         let _ = self.member(id).driver.read_index(ctx);
     }
 
@@ -362,7 +370,7 @@ impl World {
         let kept = self.draw(8) as u64;
         let member = self.member(id);
         let first = (applied + 1).saturating_sub(kept);
-        if first > member.disk.before.0 + 1 {
+        if first > member.disk.compacted.0 + 1 {
             member.disk.compact(first);
             member.durable.compact(first);
             member.driver.report_compacted(first);
@@ -371,18 +379,20 @@ impl World {
 
     fn crash(&mut self, id: u64) {
         if self.member(id).driver.status().removed {
-            // The others might need it, see `part`.
+            // The others might need it, see `delete_removed_members`.
             return;
         }
         let saved = &self.saved;
         let member = self.members.get_mut(&id).unwrap();
         member.writes.clear();
         member.to_apply.clear();
-        member.age = 0;
+        member.oldest_write_age = 0;
         member.disk = member.durable.clone();
         member.state = member.flushed.clone();
-        let received = member.disk.received.as_ref();
-        let received = received
+        let received = member
+            .disk
+            .received
+            .as_ref()
             .and_then(|snapshot| snapshot.index)
             .unwrap_or_default();
         if received > member.state.applied {
@@ -400,24 +410,25 @@ impl World {
 
     /// Deletes removed members, except `id`. If at most two members remain, they must have applied the removal first:
     /// they might need the removed member's vote.
-    fn part(&mut self, id: u64) {
+    fn delete_removed_members(&mut self, id: u64) {
         let members = &self.members;
-        let goes = |(one, member): (&u64, &Member)| {
-            let stay = &member.state.conf_state.voters;
-            let knows = |id: &u64| {
+        let deletable = |(removed_id, member): (&u64, &Member)| {
+            let remaining = &member.state.conf_state.voters;
+            let has_applied_removal = |id: &u64| {
                 let other = members.get(id);
-                other.is_some_and(|other| other.state.removed.contains(one))
+                other.is_some_and(|other| other.state.removed.contains(removed_id))
             };
-            let may_go = stay.len() > 2 || stay.iter().all(knows);
-            (*one != id && member.driver.status().removed && may_go).then_some(*one)
+            let is_safe = remaining.len() > 2 || remaining.iter().all(has_applied_removal);
+            (*removed_id != id && member.driver.status().removed && is_safe).then_some(*removed_id)
         };
-        let gone: Vec<u64> = members.iter().filter_map(goes).collect();
-        self.members.retain(|one, _| !gone.contains(one));
+        let deleted: Vec<u64> = members.iter().filter_map(deletable).collect();
+        self.members
+            .retain(|removed_id, _| !deleted.contains(removed_id));
     }
 
     fn change(&mut self, id: u64) {
-        self.part(id);
-        let other = self.one();
+        self.delete_removed_members(id);
+        let other = self.random_member();
         let kind = match self.draw(3) {
             0 => Kind::ConfChangeAddLearnerNode,
             1 => Kind::ConfChangeAddNode,
@@ -442,8 +453,9 @@ impl World {
     fn heal(&mut self) {
         self.members
             .values_mut()
-            .for_each(|member| member.hangs = false);
-        self.cut_off.clear();
+            .for_each(|member| member.disk_hangs = false);
+        self.isolated.clear();
+
         for round in 0..400 {
             let ids: Vec<u64> = self.members.keys().copied().collect();
             for &id in &ids {
@@ -465,6 +477,7 @@ impl World {
                 }
             }
         }
+
         let (&last, (_, conf_state)) = self.history.last_key_value().unwrap();
         let leader = *self.leaders.last_key_value().unwrap().1;
         assert!(conf_state.voters.contains(&leader));
@@ -485,26 +498,27 @@ fn run(seed: u64) -> World {
     };
     let mut world = World::new(seed, members);
     for _ in 0..EVENTS {
-        world.event();
+        world.run_random_event();
     }
     world.heal();
     world
 }
 
 #[test]
-fn chaos_answers_reads_and_changes_members() {
+fn chaos_run_covers_reads_elections_and_snapshots() {
     let world = run(8);
-    assert!(world.answered > 10, "{}", world.answered);
+    assert!(world.answered_reads > 10, "{}", world.answered_reads);
     assert!(world.leaders.len() > 2, "{:?}", world.leaders);
     assert!(world.installed > 0);
-    let changes = world.history.values();
-    let changes = changes.filter(|(entry, _)| entry.r#type == Some(1));
-    assert!(changes.count() > 5);
+    let conf_changes = world.history.values();
+    let conf_changes =
+        conf_changes.filter(|(entry, _)| entry.r#type == Some(EntryType::EntryConfChange as i32));
+    assert!(conf_changes.count() > 5);
 }
 
 /// `CAIRN_CHAOS` sets how many runs there are; each has its own seed, always the same.
 #[test]
-fn chaos_forks_nothing_and_loses_nothing() {
+fn chaos_runs_neither_fork_nor_lose_entries() {
     let runs = std::env::var("CAIRN_CHAOS").map_or(RUNS, |runs| runs.parse().unwrap());
     let mut installed = 0;
     for seed in 0..runs {

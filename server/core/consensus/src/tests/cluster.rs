@@ -14,13 +14,13 @@ use crate::{
 };
 
 /// Long enough for any election and what follows from it.
-pub(super) const AN_ELECTION: usize = 60;
+pub(super) const ELECTION_TICKS: usize = 60;
 
 /// What a log holds after a power cut.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
     /// Index and term of the entry before the first.
-    pub(super) before: (u64, u64),
+    pub(super) compacted: (u64, u64),
     pub(super) entries: Vec<Entry>,
     pub(super) hard_state: HardState,
     /// The newest snapshot that was received.
@@ -33,14 +33,14 @@ impl Disk {
             assert!(append.must_sync);
             assert!(append.hard_state.unwrap().commit >= snapshot.index);
             self.entries.clear();
-            self.before = (snapshot.index.unwrap(), snapshot.term.unwrap());
+            self.compacted = (snapshot.index.unwrap(), snapshot.term.unwrap());
             self.received = Some(snapshot.clone());
         }
         if let Some(first) = append.entries.first() {
             let kept = first.index.unwrap() - 1;
-            assert!(kept >= self.before.0, "written over a snapshot");
+            assert!(kept >= self.compacted.0, "written over a snapshot");
             assert!(kept <= self.last().0, "a gap in the log");
-            self.entries.truncate((kept - self.before.0) as usize);
+            self.entries.truncate((kept - self.compacted.0) as usize);
             self.entries.extend(append.entries.iter().cloned());
         }
         if let Some(state) = append.hard_state {
@@ -49,11 +49,11 @@ impl Disk {
     }
 
     pub(super) fn read(&self, request: &FetchRequest) -> Vec<Entry> {
-        if request.lo <= self.before.0 {
+        if request.lo <= self.compacted.0 {
             return Vec::new();
         }
-        let at = |index| (index - self.before.0) as usize - 1;
-        let wanted = &self.entries[at(request.lo)..at(request.hi)];
+        let position = |index| (index - self.compacted.0) as usize - 1;
+        let wanted = &self.entries[position(request.lo)..position(request.hi)];
         let mut bytes = 0;
         let fits = |entry: &&Entry| {
             let first = bytes == 0;
@@ -66,16 +66,16 @@ impl Disk {
     /// Index and term of the last entry.
     pub(super) fn last(&self) -> (u64, u64) {
         let last = self.entries.last();
-        last.map_or(self.before, |last| {
+        last.map_or(self.compacted, |last| {
             (last.index.unwrap(), last.term.unwrap())
         })
     }
 
     /// Drops the entries before `first`.
     pub(super) fn compact(&mut self, first: u64) {
-        let dropped = first.saturating_sub(self.before.0 + 1) as usize;
+        let dropped = first.saturating_sub(self.compacted.0 + 1) as usize;
         for entry in self.entries.drain(..dropped) {
-            self.before = (entry.index.unwrap(), entry.term.unwrap());
+            self.compacted = (entry.index.unwrap(), entry.term.unwrap());
         }
     }
 }
@@ -120,7 +120,7 @@ pub(super) struct Node {
     pub(super) fetches: usize,
     pub(super) needs_snapshot: Vec<u64>,
     /// Whether members that need a snapshot are sent one.
-    pub(super) offers: bool,
+    pub(super) offers_snapshots: bool,
     /// Snapshot data that was received separately from the messages, by index.
     pub(super) received: BTreeMap<u64, Bytes>,
     pub(super) installed: Vec<u64>,
@@ -148,7 +148,7 @@ impl Node {
             soft: None,
             fetches: 0,
             needs_snapshot: Vec::new(),
-            offers: true,
+            offers_snapshots: true,
             received: BTreeMap::new(),
             installed: Vec::new(),
         }
@@ -179,7 +179,7 @@ impl Node {
         self.driver.tick(self.oldest_write_age);
     }
 
-    fn take(&mut self, mut output: Output) -> Vec<Message> {
+    fn handle_output(&mut self, mut output: Output) -> Vec<Message> {
         self.steps.extend(steps(&mut output));
         self.reads.extend(output.reads);
         self.soft = output.soft.or(self.soft);
@@ -191,11 +191,11 @@ impl Node {
         }
         for peer in output.needs_snapshot {
             self.needs_snapshot.push(peer);
-            if self.offers {
+            if self.offers_snapshots {
                 let snapshot = self.snapshot();
                 match self.driver.offer_snapshot(peer, snapshot) {
                     // A response from the member arrived in between.
-                    Ok(()) | Err(Error::SnapshotUnfit { .. }) => {}
+                    Ok(()) | Err(Error::SnapshotNotSent { .. }) => {}
                     Err(refused) => panic!("{refused}"),
                 }
             }
@@ -244,7 +244,11 @@ impl Node {
     fn install(&mut self, snapshot: &SnapshotMetadata) {
         let index = snapshot.index.unwrap();
         assert!(index > self.applied);
-        let durable = self.disk.received.as_ref().and_then(|one| one.index);
+        let durable = self
+            .disk
+            .received
+            .as_ref()
+            .and_then(|snapshot| snapshot.index);
         assert!(durable >= Some(index), "installed before it was durable");
         let data = self.received.get(&index).cloned().unwrap_or_default();
         let lines = data.split(|byte| *byte == b'\n');
@@ -290,7 +294,7 @@ impl Node {
 }
 
 pub(super) fn boot(disk: &Disk, applied: u64, conf_state: ConfState) -> Boot {
-    let (index, term) = disk.before;
+    let (index, term) = disk.compacted;
     let (last_index, last_term) = disk.last();
     let run = TermRun { first: index, term };
     Boot {
@@ -341,20 +345,20 @@ pub(super) struct Cluster {
     pub(super) nodes: BTreeMap<u64, Node>,
     pub(super) network: VecDeque<Message>,
     /// Nothing goes to or from these.
-    pub(super) cut_off: BTreeSet<u64>,
+    pub(super) isolated: BTreeSet<u64>,
     /// Messages that are lost.
-    pub(super) loses: fn(&Message) -> bool,
+    pub(super) drops_message: fn(&Message) -> bool,
     /// Whether a sender learns the results of its snapshots.
-    pub(super) reports: bool,
+    pub(super) reports_snapshots: bool,
     pub(super) sent: Vec<Message>,
 }
 
 impl Cluster {
     pub(super) fn new(members: &[u64]) -> Self {
-        Self::with(members, Config::new)
+        Self::with_config(members, Config::new)
     }
 
-    pub(super) fn with(members: &[u64], config: impl Fn(u64) -> Config) -> Self {
+    pub(super) fn with_config(members: &[u64], config: impl Fn(u64) -> Config) -> Self {
         let disk = bootstrapped(members);
         let nodes = members
             .iter()
@@ -362,9 +366,9 @@ impl Cluster {
         let mut cluster = Self {
             nodes: nodes.collect(),
             network: VecDeque::new(),
-            cut_off: BTreeSet::new(),
-            loses: |_| false,
-            reports: true,
+            isolated: BTreeSet::new(),
+            drops_message: |_| false,
+            reports_snapshots: true,
             sent: Vec::new(),
         };
         cluster.settle();
@@ -374,7 +378,7 @@ impl Cluster {
     /// A cluster with a leader.
     pub(super) fn started(members: &[u64]) -> Self {
         let mut cluster = Self::new(members);
-        cluster.ticks(AN_ELECTION);
+        cluster.ticks(ELECTION_TICKS);
         cluster.leader();
         cluster
     }
@@ -391,21 +395,21 @@ impl Cluster {
     /// All outputs, writes and messages, until nothing moves.
     pub(super) fn settle(&mut self) {
         for _ in 0..100_000 {
-            let mut moved = false;
+            let mut has_progressed = false;
             for node in self.nodes.values_mut() {
                 while let Some(output) = node.driver.poll() {
-                    moved = true;
-                    let send = node.take(output);
+                    has_progressed = true;
+                    let send = node.handle_output(output);
                     self.network.extend(send);
                 }
-                moved |= node.run_steps();
+                has_progressed |= node.run_steps();
                 if let Some(send) = node.finish_write() {
-                    moved = true;
+                    has_progressed = true;
                     self.network.extend(send);
                 }
             }
-            moved |= self.deliver();
-            if !moved {
+            has_progressed |= self.deliver();
+            if !has_progressed {
                 return;
             }
         }
@@ -413,21 +417,23 @@ impl Cluster {
     }
 
     fn deliver(&mut self) -> bool {
-        let mut moved = false;
+        let mut has_progressed = false;
         for message in std::mem::take(&mut self.network) {
-            moved = true;
-            let (from, to) = (message.from.unwrap(), message.to.unwrap());
+            has_progressed = true;
+            let from = message.from.unwrap();
+            let to = message.to.unwrap();
             self.sent.push(message.clone());
-            let lost = self.cut_off.contains(&from) || self.cut_off.contains(&to);
-            let arrives = !lost && !(self.loses)(&message) && self.nodes.contains_key(&to);
-            if self.reports && is(&message, MessageType::MsgSnap) {
+            let is_isolated = self.isolated.contains(&from) || self.isolated.contains(&to);
+            let arrives =
+                !is_isolated && !(self.drops_message)(&message) && self.nodes.contains_key(&to);
+            if self.reports_snapshots && has_type(&message, MessageType::MsgSnap) {
                 self.node(from).driver.report_snapshot(to, arrives);
             }
             if arrives {
                 self.step(message);
             }
         }
-        moved
+        has_progressed
     }
 
     /// Over the wire, as bytes.
@@ -468,10 +474,13 @@ impl Cluster {
 
     /// The leader of the newest term among those that are not cut off.
     pub(super) fn leader(&mut self) -> u64 {
-        let cut_off = &self.cut_off;
-        let reachable = self.nodes.iter().filter(|(id, _)| !cut_off.contains(id));
-        let all = reachable.map(|(_, node)| node.driver.status());
-        let leaders = all.filter(|status| status.role == Role::Leader);
+        let isolated = &self.isolated;
+        let leaders = self
+            .nodes
+            .iter()
+            .filter(|(id, _)| !isolated.contains(id))
+            .map(|(_, node)| node.driver.status())
+            .filter(|status| status.role == Role::Leader);
         leaders
             .max_by_key(|status| status.term)
             .expect("a leader")
@@ -498,13 +507,13 @@ impl Cluster {
     pub(super) fn data(&mut self) -> Vec<String> {
         let leader = self.leader();
         let text = |data: &Vec<Bytes>| -> Vec<String> {
-            let all = data.iter();
-            all.map(|one| String::from_utf8(one.to_vec()).unwrap())
+            data.iter()
+                .map(|bytes| String::from_utf8(bytes.to_vec()).unwrap())
                 .collect()
         };
         let expected = text(&self.node(leader).data);
         for (id, node) in &self.nodes {
-            if !self.cut_off.contains(id) {
+            if !self.isolated.contains(id) {
                 assert_eq!(text(&node.data), expected, "member {id}");
             }
         }
@@ -512,6 +521,6 @@ impl Cluster {
     }
 }
 
-pub(super) fn is(message: &Message, kind: MessageType) -> bool {
+pub(super) fn has_type(message: &Message, kind: MessageType) -> bool {
     message.r#type == Some(kind as i32)
 }

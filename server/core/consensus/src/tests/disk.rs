@@ -2,36 +2,39 @@ use super::cluster::*;
 use crate::{Config, Driver, Error, FetchRequest, Role};
 
 #[test]
-fn a_leader_with_a_hung_disk_falls_silent_and_another_takes_over() {
+fn leader_with_hung_disk_is_replaced() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let old = cluster.leader();
     cluster.node(old).disk_hangs = true;
     cluster.propose(old, "a");
     cluster.ticks(9);
     assert_eq!(cluster.leader(), old);
-    cluster.ticks(AN_ELECTION);
+    cluster.ticks(ELECTION_TICKS);
     let node = cluster.node(old);
     assert!(node.driver.status().stalled);
     assert_eq!(node.driver.propose(vec!["x".into()]), Err(Error::Stalled));
     assert!(node.driver.poll().is_none());
-    let others = cluster.nodes.iter().filter(|(id, _)| **id != old);
-    let leads = others.filter(|(_, node)| node.driver.status().role == Role::Leader);
-    let (&new, _) = leads.last().expect("a new leader");
+    let leaders = cluster
+        .nodes
+        .iter()
+        .filter(|(id, _)| **id != old)
+        .filter(|(_, node)| node.driver.status().role == Role::Leader);
+    let (&new, _) = leaders.last().expect("a new leader");
     cluster.propose(new, "b");
     assert_eq!(cluster.node(new).data.len(), 2);
 
     cluster.sent.clear();
-    cluster.ticks(AN_ELECTION);
+    cluster.ticks(ELECTION_TICKS);
     assert!(cluster.sent.iter().all(|message| message.from != Some(old)));
     cluster.node(old).disk_hangs = false;
-    cluster.ticks(AN_ELECTION);
+    cluster.ticks(ELECTION_TICKS);
     assert!(!cluster.node(old).driver.status().stalled);
     assert_eq!(cluster.leader(), new);
     assert_eq!(cluster.data(), ["a", "b"]);
 }
 
 #[test]
-fn a_burst_of_ticks_after_a_pause_starts_no_election() {
+fn tick_burst_starts_no_election() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let leader = cluster.leader();
     let follower = leader % 3 + 1;
@@ -46,100 +49,104 @@ fn a_burst_of_ticks_after_a_pause_starts_no_election() {
 }
 
 #[test]
-fn entries_stay_cached_only_while_a_member_needs_them() {
-    let mut cluster = Cluster::with(&[1, 2, 3], Config::new);
-    cluster.ticks(AN_ELECTION);
+fn entries_stay_cached_only_while_needed() {
+    let mut cluster = Cluster::with_config(&[1, 2, 3], Config::new);
+    cluster.ticks(ELECTION_TICKS);
     let leader = cluster.leader();
-    let (away, follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    cluster.cut_off.insert(away);
+    let lagging = leader % 3 + 1;
+    let follower = (leader + 1) % 3 + 1;
+    cluster.isolated.insert(lagging);
     for i in 0..40 {
         cluster.propose(leader, &format!("{i:0>60000}"));
     }
-    cluster.ticks(AN_ELECTION);
+    cluster.ticks(ELECTION_TICKS);
     let cached = |cluster: &mut Cluster, id| cluster.node(id).driver.node.store().cached_bytes();
     assert!(cached(&mut cluster, leader) > 2 << 20);
     assert!(cached(&mut cluster, follower) <= 1 << 20);
-    cluster.cut_off.clear();
-    cluster.ticks(AN_ELECTION);
+    cluster.isolated.clear();
+    cluster.ticks(ELECTION_TICKS);
     assert!(cached(&mut cluster, leader) <= 1 << 20);
     assert_eq!(cluster.node(leader).fetches, 0);
 }
 
 /// Entries that left memory come back from the log, for a follower that was away and for apply.
 #[test]
-fn old_entries_are_fetched() {
+fn evicted_entries_are_fetched_from_the_log() {
     let config = |id| Config {
         cache_bytes: 2000,
         max_size_per_msg: 1000,
         max_committed_bytes_per_output: 1000,
         ..Config::new(id)
     };
-    let mut cluster = Cluster::with(&[1, 2, 3], config);
-    cluster.ticks(AN_ELECTION);
+    let mut cluster = Cluster::with_config(&[1, 2, 3], config);
+    cluster.ticks(ELECTION_TICKS);
     let leader = cluster.leader();
-    let away = leader % 3 + 1;
-    cluster.cut_off.insert(away);
+    let lagging = leader % 3 + 1;
+    cluster.isolated.insert(lagging);
     for i in 0..200 {
         cluster.propose(leader, &format!("{i}"));
     }
     assert_eq!(cluster.node(leader).fetches, 0);
     assert!(cluster.node(leader).driver.node.store().cached_bytes() <= 2000);
-    cluster.cut_off.clear();
-    cluster.ticks(AN_ELECTION);
+    cluster.isolated.clear();
+    cluster.ticks(ELECTION_TICKS);
     assert!(cluster.node(leader).fetches > 0);
     assert_eq!(cluster.data().len(), 200);
 
     // A member whose state machine lost all of it, restarting from the log.
-    let node = cluster.node(away);
+    let node = cluster.node(lagging);
     (node.applied, node.data, node.conf_state) = (0, Vec::new(), Default::default());
     let before = node.fetches;
     node.restart();
-    cluster.ticks(AN_ELECTION);
-    assert!(cluster.node(away).fetches > before);
+    cluster.ticks(ELECTION_TICKS);
+    assert!(cluster.node(lagging).fetches > before);
     assert_eq!(cluster.data().len(), 200);
 }
 
 #[test]
-fn fetched_entries_must_be_those_that_were_written() {
+fn fetched_entries_must_match_written_ones() {
     let config = |id| Config {
         cache_bytes: 0,
         ..Config::new(id)
     };
-    let mut cluster = Cluster::with(&[7], config);
+    let mut cluster = Cluster::with_config(&[7], config);
     cluster.tick();
     for data in ["a", "b", "c"] {
         cluster.propose(7, data);
     }
+
     let node = cluster.node(7);
     (node.applied, node.conf_state) = (0, Default::default());
     let fetch = |driver: &mut Driver| -> FetchRequest {
         let mut outputs = std::iter::from_fn(|| driver.poll());
         outputs.find_map(|output| output.fetch).expect("a request")
     };
-    for (spoil, taken) in [(0, true), (1, false), (2, false), (3, false)] {
+
+    // The damage: none, a wrong term, a missing first entry, and no entries.
+    for (damage, is_accepted) in [(0, true), (1, false), (2, false), (3, false)] {
         node.restart();
         let request = fetch(&mut node.driver);
         let mut entries = node.disk.entries[request.lo as usize - 1..].to_vec();
-        match spoil {
+        match damage {
             1 => entries[0].term = Some(99),
             2 => drop(entries.remove(0)),
             3 => entries.clear(),
             _ => {}
         }
         let result = node.driver.report_fetched(request, entries);
-        let expected = if taken {
+        let expected = if is_accepted {
             Ok(())
         } else {
             Err(Error::LogChanged(request.lo))
         };
-        assert_eq!(result, expected, "{spoil}");
+        assert_eq!(result, expected, "{damage}");
         // A response without a pending request is ignored.
         assert_eq!(node.driver.report_fetched(request, Vec::new()), Ok(()));
     }
 }
 
 #[test]
-fn the_commit_index_reaches_the_disk_without_another_entry() {
+fn commit_index_is_written_on_a_tick() {
     let mut cluster = Cluster::started(&[7]);
     cluster.propose(7, "a");
     cluster.ticks(2);
@@ -150,7 +157,7 @@ fn the_commit_index_reaches_the_disk_without_another_entry() {
 
 /// The newest entries come with the boot, the older ones as terms only.
 #[test]
-fn a_log_boots_from_its_tail_and_its_terms() {
+fn driver_boots_from_tail_and_term_runs() {
     use crate::{Boot, TermRun, term_runs};
     use proto::raftpb::{ConfState, Entry, HardState};
     let entry = |index, term| Entry {
@@ -231,7 +238,7 @@ fn a_log_boots_from_its_tail_and_its_terms() {
 
 /// As after a snapshot that was received and installed, with nothing behind it yet.
 #[test]
-fn a_log_boots_from_a_snapshot_alone() {
+fn driver_boots_from_a_snapshot_alone() {
     use crate::{Boot, TermRun};
     use proto::raftpb::{ConfState, HardState};
     let boot = Boot {
@@ -251,6 +258,7 @@ fn a_log_boots_from_a_snapshot_alone() {
         last_term: 3,
         terms: vec![TermRun { first: 40, term: 3 }],
     };
+
     let mut driver = Driver::new(Config::new(7), boot.clone()).unwrap();
     assert_eq!(driver.node.raft.raft_log.last_term(), 3);
     driver.tick(0);
@@ -259,6 +267,7 @@ fn a_log_boots_from_a_snapshot_alone() {
     assert_eq!(append.entries[0].index, Some(41));
     driver.persisted(append.number);
     assert_eq!(driver.status().commit, 41);
+
     let bad = [
         Boot {
             terms: Vec::new(),

@@ -3,7 +3,7 @@ use crate::{Boot, Config, Driver, Error, Role};
 use proto::raftpb::{ConfState, HardState, MessageType};
 
 #[test]
-fn a_new_cluster_applies_its_members_and_elects_a_leader() {
+fn new_cluster_applies_members_and_elects_leader() {
     for members in [&[7][..], &[1, 2, 3]] {
         let mut cluster = Cluster::new(members);
         for node in cluster.nodes.values() {
@@ -11,7 +11,7 @@ fn a_new_cluster_applies_its_members_and_elects_a_leader() {
             assert_eq!(node.conf_state.voters, members);
             assert_eq!(node.soft.unwrap().leader, 0);
         }
-        cluster.ticks(AN_ELECTION);
+        cluster.ticks(ELECTION_TICKS);
         let leader = cluster.leader();
         for node in cluster.nodes.values() {
             let soft = node.soft.unwrap();
@@ -24,25 +24,25 @@ fn a_new_cluster_applies_its_members_and_elects_a_leader() {
 }
 
 #[test]
-fn a_member_alone_leads_after_one_tick() {
+fn single_member_leads_after_one_tick() {
     let mut cluster = Cluster::new(&[7]);
     cluster.tick();
     assert_eq!(cluster.leader(), 7);
 }
 
 #[test]
-fn runs_with_the_same_seeds_are_the_same() {
+fn same_seed_repeats_the_run() {
     let run = |seed| {
-        let mut cluster = Cluster::with(&[1, 2, 3], |id| Config {
+        let mut cluster = Cluster::with_config(&[1, 2, 3], |id| Config {
             seed,
             ..Config::new(id)
         });
         let mut leaders = Vec::new();
         for _ in 0..4 {
-            cluster.ticks(AN_ELECTION);
+            cluster.ticks(ELECTION_TICKS);
             leaders.push(cluster.leader());
             let leader = cluster.leader();
-            cluster.cut_off = [leader].into();
+            cluster.isolated = [leader].into();
         }
         (leaders, cluster.sent)
     };
@@ -51,17 +51,17 @@ fn runs_with_the_same_seeds_are_the_same() {
 }
 
 #[test]
-fn the_others_go_on_without_a_leader_that_is_cut_off() {
+fn isolated_leader_is_replaced() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let old = cluster.leader();
     cluster.propose(old, "a");
-    cluster.cut_off.insert(old);
+    cluster.isolated.insert(old);
     cluster
         .node(old)
         .driver
         .propose(vec!["lost".into()])
         .unwrap();
-    cluster.ticks(AN_ELECTION);
+    cluster.ticks(ELECTION_TICKS);
     let new = cluster.leader();
     assert_ne!(new, old);
     cluster.propose(new, "b");
@@ -71,27 +71,27 @@ fn the_others_go_on_without_a_leader_that_is_cut_off() {
         cluster.node(old).driver.propose(vec!["c".into()]),
         Err(Error::NoLeader)
     );
-    cluster.cut_off.clear();
-    cluster.ticks(AN_ELECTION);
+    cluster.isolated.clear();
+    cluster.ticks(ELECTION_TICKS);
     assert_eq!(cluster.data(), ["a", "b"]);
 }
 
 #[test]
-fn a_member_that_was_cut_off_does_not_disturb_when_it_returns() {
+fn returning_member_does_not_disrupt_leader() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let leader = cluster.leader();
     let other = if leader == 1 { 2 } else { 1 };
-    cluster.cut_off.insert(other);
-    cluster.ticks(5 * AN_ELECTION);
-    cluster.cut_off.clear();
+    cluster.isolated.insert(other);
+    cluster.ticks(5 * ELECTION_TICKS);
+    cluster.isolated.clear();
     let term = cluster.node(leader).driver.status().term;
-    cluster.ticks(AN_ELECTION);
+    cluster.ticks(ELECTION_TICKS);
     assert_eq!(cluster.leader(), leader);
     assert_eq!(cluster.node(leader).driver.status().term, term);
 }
 
 #[test]
-fn leadership_is_handed_over_within_a_tick() {
+fn leadership_transfers_within_a_tick() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let old = cluster.leader();
     let new = if old == 3 { 1 } else { 3 };
@@ -103,11 +103,11 @@ fn leadership_is_handed_over_within_a_tick() {
 }
 
 #[test]
-fn proposals_are_refused_while_leadership_is_handed_over() {
+fn proposals_are_refused_during_leadership_transfer() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let old = cluster.leader();
     let new = if old == 3 { 1 } else { 3 };
-    cluster.cut_off.insert(new);
+    cluster.isolated.insert(new);
     cluster.node(old).driver.transfer_leader(new);
     let driver = &mut cluster.node(old).driver;
     assert_eq!(driver.status().transferee, new);
@@ -118,26 +118,27 @@ fn proposals_are_refused_while_leadership_is_handed_over() {
 
 /// The next leader may have renewed the lease that ended by this one's clock.
 #[test]
-fn what_a_leader_decides_by_its_clock_counts_in_its_term_only() {
+fn leader_only_proposal_fails_in_another_term() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
-    let (old, new) = (cluster.leader(), cluster.leader() % 3 + 1);
-    let decides = |cluster: &mut Cluster, id, term, data: &'static str| {
+    let old = cluster.leader();
+    let new = cluster.leader() % 3 + 1;
+    let propose_in_term = |cluster: &mut Cluster, id, term, data: &'static str| {
         let driver = &mut cluster.node(id).driver;
         driver.propose_as_leader(term, vec![data.into()])
     };
-    let before = cluster.node(old).driver.status().term;
-    assert_eq!(decides(&mut cluster, old, before, "a"), Ok(()));
+    let old_term = cluster.node(old).driver.status().term;
+    assert_eq!(propose_in_term(&mut cluster, old, old_term, "a"), Ok(()));
     cluster.settle();
     cluster.node(old).driver.transfer_leader(new);
-    let meanwhile = decides(&mut cluster, old, before, "b");
+    let meanwhile = propose_in_term(&mut cluster, old, old_term, "b");
     assert_eq!(meanwhile, Err(Error::Transferring));
     cluster.ticks(2);
-    let now = cluster.node(new).driver.status().term;
-    for (id, term) in [(old, before), (old, now), (new, before)] {
-        let refused = decides(&mut cluster, id, term, "c");
+    let new_term = cluster.node(new).driver.status().term;
+    for (id, term) in [(old, old_term), (old, new_term), (new, old_term)] {
+        let refused = propose_in_term(&mut cluster, id, term, "c");
         assert_eq!(refused, Err(Error::NoLeader));
     }
-    assert_eq!(decides(&mut cluster, new, now, "d"), Ok(()));
+    assert_eq!(propose_in_term(&mut cluster, new, new_term, "d"), Ok(()));
     cluster.settle();
     cluster.tick();
     assert_eq!(cluster.data(), ["a", "d"]);
@@ -160,7 +161,7 @@ fn members_restart_from_their_logs() {
             assert_eq!(status.term, term);
             assert_eq!(status.applied, cluster.node(id).applied);
         }
-        cluster.ticks(AN_ELECTION);
+        cluster.ticks(ELECTION_TICKS);
         let leader = cluster.leader();
         cluster.propose(leader, "d");
         assert_eq!(cluster.data(), ["a", "b", "c", "d"]);
@@ -168,7 +169,7 @@ fn members_restart_from_their_logs() {
 }
 
 #[test]
-fn applied_may_lie_above_the_commit_index_on_the_disk() {
+fn applied_index_may_exceed_stored_commit() {
     let disk = bootstrapped(&[7]);
     let boot = Boot {
         hard_state: HardState {
@@ -186,8 +187,10 @@ fn applied_may_lie_above_the_commit_index_on_the_disk() {
         last_term: 1,
         terms: Vec::new(),
     };
+
     let driver = Driver::new(Config::new(7), boot.clone()).unwrap();
     assert_eq!(driver.status().commit, 1);
+
     let bad = [
         Boot {
             applied: 2,
@@ -222,17 +225,18 @@ fn applied_may_lie_above_the_commit_index_on_the_disk() {
         let refused = Driver::new(Config::new(7), boot.clone()).err();
         assert!(matches!(refused, Some(Error::Boot(_))), "{boot:?}");
     }
-    let senseless = Config {
+
+    let invalid = Config {
         heartbeat_ticks: 10,
         ..Config::new(7)
     };
-    assert!(Driver::new(senseless, Boot::default()).is_err());
+    assert!(Driver::new(invalid, Boot::default()).is_err());
 }
 
 /// raft-rs lets a leader send before its write is durable. A single voter has not even its term on disk then, and would
 /// use the term twice after a crash.
 #[test]
-fn a_leader_alone_says_nothing_before_its_term_is_durable() {
+fn single_voter_sends_nothing_before_durable_term() {
     let mut cluster = Cluster::started(&[7]);
     cluster.change(proto::raftpb::ConfChangeType::ConfChangeAddLearnerNode, 9);
     cluster.join(9);
@@ -244,15 +248,20 @@ fn a_leader_alone_says_nothing_before_its_term_is_durable() {
     assert_eq!(cluster.node(7).driver.status().role, Role::Leader);
     cluster.propose(7, "a");
     let term = cluster.node(7).driver.status().term;
-    let early = |m: &proto::raftpb::Message| m.from == Some(7) && m.term == Some(term);
-    assert!(!cluster.sent.iter().any(early), "{:?}", cluster.sent);
+    let is_of_new_term = |m: &proto::raftpb::Message| m.from == Some(7) && m.term == Some(term);
+    assert!(
+        !cluster.sent.iter().any(is_of_new_term),
+        "{:?}",
+        cluster.sent
+    );
     cluster.node(7).disk_hangs = false;
+
     cluster.settle();
     assert!(
         cluster
             .sent
             .iter()
-            .any(|m| is(m, MessageType::MsgApp) && early(m))
+            .any(|m| has_type(m, MessageType::MsgApp) && is_of_new_term(m))
     );
     assert_eq!(cluster.data(), ["a"]);
 }
@@ -260,13 +269,14 @@ fn a_leader_alone_says_nothing_before_its_term_is_durable() {
 /// The log's thread sends a vote request and reports the write a moment later, the wrong way round:
 /// raft-rs would panic about a leader whose own entries are not durable.
 #[test]
-fn a_vote_that_overtakes_the_report_of_its_write_is_lost() {
+fn vote_before_persisted_report_is_dropped() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let old = cluster.leader();
     let id = old % 3 + 1;
     cluster.node(id).disk_hangs = true;
     cluster.propose(old, "a");
-    cluster.cut_off.insert(id);
+    cluster.isolated.insert(id);
+
     let reply = |kind, term| proto::raftpb::Message {
         r#type: Some(kind as i32),
         to: Some(id),
@@ -274,21 +284,25 @@ fn a_vote_that_overtakes_the_report_of_its_write_is_lost() {
         term: Some(term),
         ..Default::default()
     };
+
     let node = cluster.node(id);
     let term = node.driver.status().term;
     while node.driver.status().role != Role::PreCandidate {
         node.driver.tick(0);
         while node.driver.poll().is_some() {}
     }
-    let yes = reply(MessageType::MsgPreVoteResp, term + 1);
-    node.driver.step(yes).unwrap();
+
+    let pre_vote = reply(MessageType::MsgPreVoteResp, term + 1);
+    node.driver.step(pre_vote).unwrap();
     while let Some(output) = node.driver.poll() {
         node.writes.extend(output.append);
     }
     assert_eq!(node.driver.status().role, Role::Candidate);
+
     let vote = reply(MessageType::MsgVoteResp, term + 1);
     node.driver.step(vote.clone()).unwrap();
     assert_eq!(node.driver.status().role, Role::Candidate);
+
     let last = node.writes.back().unwrap().number;
     node.driver.persisted(last);
     node.driver.step(vote).unwrap();
@@ -297,7 +311,7 @@ fn a_vote_that_overtakes_the_report_of_its_write_is_lost() {
 
 /// A single voter wins at once by its own vote; raft-rs would panic as above.
 #[test]
-fn a_member_alone_stands_only_when_all_of_its_log_is_durable() {
+fn single_voter_campaigns_only_with_durable_log() {
     let mut cluster = Cluster::started(&[1, 2]);
     let leader = cluster.leader();
     let other = 3 - leader;
@@ -308,7 +322,7 @@ fn a_member_alone_stands_only_when_all_of_its_log_is_durable() {
     // As if the removal had been applied just now, with "b" on its way to the disk.
     let node = cluster.node(other);
     node.driver.apply_conf_change(&remove).unwrap();
-    for _ in 0..AN_ELECTION {
+    for _ in 0..ELECTION_TICKS {
         node.driver.tick(1);
         while let Some(output) = node.driver.poll() {
             node.writes.extend(output.append);
@@ -316,14 +330,14 @@ fn a_member_alone_stands_only_when_all_of_its_log_is_durable() {
     }
     assert_eq!(node.driver.status().role, Role::Follower);
     node.disk_hangs = false;
-    cluster.cut_off.insert(leader);
+    cluster.isolated.insert(leader);
     cluster.settle();
     cluster.tick();
     assert_eq!(cluster.leader(), other);
 }
 
 #[test]
-fn the_wait_for_a_leader_can_be_shortened_but_not_skipped() {
+fn advancing_election_clock_does_not_skip_timeout() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let driver = &mut cluster.node(1).driver;
     driver.advance_election_clock(usize::MAX);

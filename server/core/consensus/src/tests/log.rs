@@ -68,7 +68,7 @@ const IDS: [u64; 3] = [
 ];
 
 #[test]
-fn a_line_is_seen_although_another_thread_reached_it_first() {
+fn line_is_captured_after_another_thread_logged() {
     let log = || tracing::info!("the line");
     let lines = lines_of(|| {
         std::thread::spawn(log).join().unwrap();
@@ -78,7 +78,7 @@ fn a_line_is_seen_although_another_thread_reached_it_first() {
 }
 
 #[test]
-fn members_are_named_as_everywhere_and_nothing_is_dumped() {
+fn log_has_hex_ids_and_no_dumps() {
     let lines = lines_of(|| {
         let mut cluster = Cluster::started(&IDS);
         let leader = cluster.leader();
@@ -88,7 +88,7 @@ fn members_are_named_as_everywhere_and_nothing_is_dumped() {
         assert_eq!(cluster.leader(), other);
         cluster.change(Kind::ConfChangeAddLearnerNode, LEARNER);
         cluster.change(Kind::ConfChangeRemoveNode, leader);
-        cluster.ticks(AN_ELECTION);
+        cluster.ticks(ELECTION_TICKS);
     });
     let text = lines.join("\n");
     for id in IDS {
@@ -102,12 +102,12 @@ fn members_are_named_as_everywhere_and_nothing_is_dumped() {
 }
 
 #[test]
-fn proposals_that_wait_for_a_leader_are_not_logged_with_each_attempt() {
+fn leaderless_proposals_are_not_logged() {
     let lines = lines_of(|| {
         let mut cluster = Cluster::started(&IDS);
         let alone = IDS[0];
-        cluster.cut_off.extend(IDS);
-        for _ in 0..10 * AN_ELECTION {
+        cluster.isolated.extend(IDS);
+        for _ in 0..10 * ELECTION_TICKS {
             cluster.ticks(1);
             let proposed = cluster.node(alone).driver.propose(vec!["a".into()]);
             let status = cluster.node(alone).driver.status();

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proto::raftpb::{ConfChangeType as Kind, Message, MessageType};
 
 #[test]
-fn a_learner_joins_catches_up_and_gets_a_vote() {
+fn learner_catches_up_and_is_promoted() {
     let mut cluster = Cluster::started(&[7]);
     cluster.propose(7, "before");
     cluster.change(Kind::ConfChangeAddLearnerNode, 9);
@@ -22,13 +22,13 @@ fn a_learner_joins_catches_up_and_gets_a_vote() {
     cluster.ticks(3);
     assert_eq!(cluster.node(9).conf_state.voters, [7, 9]);
     // From now on both are needed.
-    cluster.cut_off.insert(9);
+    cluster.isolated.insert(9);
     cluster.propose(7, "alone");
     assert_eq!(cluster.node(7).data.len(), 2);
-    cluster.cut_off.clear();
-    cluster.ticks(AN_ELECTION);
+    cluster.isolated.clear();
+    cluster.ticks(ELECTION_TICKS);
     cluster.node(9).restart();
-    cluster.ticks(AN_ELECTION);
+    cluster.ticks(ELECTION_TICKS);
     assert_eq!(cluster.data(), ["before", "as a learner", "alone"]);
     cluster.node(7).driver.transfer_leader(9);
     cluster.ticks(2);
@@ -36,13 +36,13 @@ fn a_learner_joins_catches_up_and_gets_a_vote() {
 }
 
 #[test]
-fn a_removed_member_falls_silent_and_late_writes_do_no_harm() {
+fn removed_member_ignores_late_inputs() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let leader = cluster.leader();
-    let gone = leader % 3 + 1;
-    cluster.change(Kind::ConfChangeRemoveNode, gone);
+    let removed = leader % 3 + 1;
+    cluster.change(Kind::ConfChangeRemoveNode, removed);
     cluster.ticks(2);
-    let node = cluster.node(gone);
+    let node = cluster.node(removed);
     assert!(node.driver.status().removed);
     assert_eq!(node.driver.propose(vec!["x".into()]), Err(Error::Removed));
     assert_eq!(node.driver.read_index(5), Err(Error::Removed));
@@ -50,20 +50,20 @@ fn a_removed_member_falls_silent_and_late_writes_do_no_harm() {
     node.driver.report_applied(u64::MAX);
     node.driver.transfer_leader(leader);
     cluster.sent.clear();
-    cluster.ticks(AN_ELECTION);
+    cluster.ticks(ELECTION_TICKS);
     assert!(
         cluster
             .sent
             .iter()
-            .all(|message| message.from != Some(gone))
+            .all(|message| message.from != Some(removed))
     );
-    cluster.nodes.remove(&gone);
+    cluster.nodes.remove(&removed);
     cluster.propose(leader, "a");
     assert_eq!(cluster.data(), ["a"]);
 }
 
 #[test]
-fn a_leader_that_is_removed_hands_over_and_stops() {
+fn removed_leader_steps_down() {
     for writes_late in [false, true] {
         let mut cluster = Cluster::started(&[1, 2, 3]);
         let old = cluster.leader();
@@ -86,11 +86,13 @@ fn a_leader_that_is_removed_hands_over_and_stops() {
                 .unwrap();
             cluster.settle();
         }
+
         let status = cluster.node(old).driver.status();
         assert!(status.removed);
         assert_eq!((status.role, status.leader), (Role::Follower, 0));
         assert_eq!(cluster.node(old).soft.unwrap().leader, 0);
         cluster.node(old).driver.persisted(u64::MAX);
+
         cluster.nodes.remove(&old);
         // The members do not wait for a whole election timeout.
         cluster.ticks(12);
@@ -102,56 +104,61 @@ fn a_leader_that_is_removed_hands_over_and_stops() {
 }
 
 /// Whether the message only reports the commit index.
-fn is_notice(message: &Message) -> bool {
-    is(message, MessageType::MsgApp) && message.entries.is_empty()
+fn is_commit_notice(message: &Message) -> bool {
+    has_type(message, MessageType::MsgApp) && message.entries.is_empty()
 }
 
 /// Otherwise the remaining member would wait forever for the vote of the removed one.
 #[test]
-fn of_two_members_the_one_that_stays_hears_of_the_removal() {
+fn remaining_member_of_two_learns_of_removal() {
     // The notice is lost, or every message that carries the commit index is. Then the remaining member is elected, with
     // the vote of the removed one.
-    let losses: [fn(&Message) -> bool; 2] = [is_notice, |message| {
-        is_notice(message) || is(message, MessageType::MsgHeartbeat)
+    let losses: [fn(&Message) -> bool; 2] = [is_commit_notice, |message| {
+        is_commit_notice(message) || has_type(message, MessageType::MsgHeartbeat)
     }];
-    for loses in losses {
+    for drops_message in losses {
         let mut cluster = Cluster::started(&[1, 2]);
         let old = cluster.leader();
-        let stays = 3 - old;
-        cluster.loses = loses;
+        let remaining = 3 - old;
+        cluster.drops_message = drops_message;
         cluster.change(Kind::ConfChangeRemoveNode, old);
         assert!(cluster.node(old).driver.status().removed);
-        assert_eq!(cluster.node(stays).conf_state.voters, [1, 2]);
-        cluster.ticks(AN_ELECTION);
-        assert_eq!(cluster.node(stays).conf_state.voters, [stays]);
+        assert_eq!(cluster.node(remaining).conf_state.voters, [1, 2]);
+        cluster.ticks(ELECTION_TICKS);
+        assert_eq!(cluster.node(remaining).conf_state.voters, [remaining]);
         cluster.nodes.remove(&old);
-        cluster.propose(stays, "a");
+        cluster.propose(remaining, "a");
         assert_eq!(cluster.data(), ["a"]);
     }
 }
 
 /// Otherwise neither could be elected: the remaining member has the shorter log, and the other is removed.
 #[test]
-fn of_two_members_the_removed_one_leads_while_only_it_has_all_entries() {
+fn removed_leader_of_two_replicates_its_tail() {
     fn is_late(message: &Message) -> bool {
-        let mut entries = message.entries.iter();
-        entries.any(|entry| entry.data.as_deref() == Some(&b"late"[..]))
+        message
+            .entries
+            .iter()
+            .any(|entry| entry.data.as_deref() == Some(&b"late"[..]))
     }
     let mut cluster = Cluster::started(&[1, 2]);
     let old = cluster.leader();
-    let stays = 3 - old;
-    cluster.loses =
-        |message| is_notice(message) || is_late(message) || is(message, MessageType::MsgHeartbeat);
+    let remaining = 3 - old;
+    cluster.drops_message = |message| {
+        is_commit_notice(message)
+            || is_late(message)
+            || has_type(message, MessageType::MsgHeartbeat)
+    };
     let driver = &mut cluster.node(old).driver;
     let change = change(Kind::ConfChangeRemoveNode, old);
     driver.propose_conf_change(&change).unwrap();
     driver.propose(vec!["late".into()]).unwrap();
-    cluster.ticks(AN_ELECTION);
+    cluster.ticks(ELECTION_TICKS);
     assert!(cluster.node(old).driver.status().removed);
-    assert_eq!(cluster.node(stays).conf_state.voters, [1, 2]);
-    cluster.loses = |_| false;
-    cluster.ticks(AN_ELECTION);
-    assert_eq!(cluster.node(stays).conf_state.voters, [stays]);
+    assert_eq!(cluster.node(remaining).conf_state.voters, [1, 2]);
+    cluster.drops_message = |_| false;
+    cluster.ticks(ELECTION_TICKS);
+    assert_eq!(cluster.node(remaining).conf_state.voters, [remaining]);
     cluster.nodes.remove(&old);
     assert_eq!(cluster.data(), ["late"]);
 }
@@ -165,7 +172,7 @@ fn the_last_member_can_be_removed() {
 }
 
 #[test]
-fn only_one_change_at_a_time_and_a_refused_one_makes_way() {
+fn second_change_waits_until_first_is_applied() {
     let mut cluster = Cluster::started(&[7]);
     cluster.node(7).refuses_changes = true;
     cluster.node(7).apply_hangs = true;
@@ -188,7 +195,7 @@ fn only_one_change_at_a_time_and_a_refused_one_makes_way() {
 
 /// raft-rs would take etcd's number for an update as a learner's.
 #[test]
-fn an_update_changes_nothing_for_raft() {
+fn member_update_leaves_raft_unchanged() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     cluster.change(Kind::ConfChangeUpdateNode, 2);
     cluster.tick();
@@ -199,7 +206,7 @@ fn an_update_changes_nothing_for_raft() {
 }
 
 #[test]
-fn a_change_travels_from_a_follower_with_etcds_bytes() {
+fn forwarded_change_keeps_etcds_bytes() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let follower = cluster.leader() % 3 + 1;
     let add = change(Kind::ConfChangeAddLearnerNode, 4);
@@ -222,7 +229,7 @@ fn a_change_travels_from_a_follower_with_etcds_bytes() {
 
 /// etcd must have applied all membership changes before it stands for election.
 #[test]
-fn a_member_with_an_unapplied_change_does_not_stand() {
+fn unapplied_change_prevents_campaign() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     for node in cluster.nodes.values_mut() {
         node.restart();
@@ -230,12 +237,12 @@ fn a_member_with_an_unapplied_change_does_not_stand() {
         node.restart();
         node.apply_hangs = true;
     }
-    cluster.ticks(AN_ELECTION);
+    cluster.ticks(ELECTION_TICKS);
     for node in cluster.nodes.values_mut() {
         assert_eq!(node.driver.status().term, 1);
         node.apply_hangs = false;
         node.driver.report_applied(3);
     }
-    cluster.ticks(AN_ELECTION);
+    cluster.ticks(ELECTION_TICKS);
     cluster.leader();
 }

@@ -3,7 +3,7 @@ use crate::{ReadReady, Role};
 use proto::raftpb::{ConfChangeType as Kind, Message, MessageType};
 
 #[test]
-fn every_member_gets_an_index_that_covers_what_was_committed() {
+fn read_index_covers_committed_entries() {
     for members in [&[7][..], &[1, 2, 3]] {
         let mut cluster = Cluster::started(members);
         let leader = cluster.leader();
@@ -19,17 +19,17 @@ fn every_member_gets_an_index_that_covers_what_was_committed() {
 }
 
 #[test]
-fn a_leader_that_lost_its_majority_confirms_nothing() {
+fn leader_without_quorum_confirms_no_read() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let old = cluster.leader();
-    cluster.cut_off.insert(old);
+    cluster.isolated.insert(old);
     cluster.node(old).driver.read_index(1).unwrap();
-    cluster.ticks(AN_ELECTION);
+    cluster.ticks(ELECTION_TICKS);
     let new = cluster.leader();
     cluster.propose(new, "a");
     assert!(cluster.node(old).reads.is_empty());
     // Asked again, it is answered by the new leader, with what was committed since.
-    cluster.cut_off.clear();
+    cluster.isolated.clear();
     cluster.ticks(3);
     cluster.node(old).driver.read_index(1).unwrap();
     cluster.settle();
@@ -46,26 +46,30 @@ fn a_leader_that_lost_its_majority_confirms_nothing() {
 /// Otherwise a leader that was paused would take old responses as proof that it is still the leader, for all pending
 /// reads.
 #[test]
-fn answers_to_a_question_do_not_count_when_it_is_asked_again() {
+fn old_heartbeat_responses_confirm_no_retried_read() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let old = cluster.leader();
     let others = [old % 3 + 1, (old + 1) % 3 + 1];
     let sent = |cluster: &Cluster, kind| -> Vec<Message> {
-        let all = cluster.sent.iter();
-        all.filter(|message| is(message, kind)).cloned().collect()
+        cluster
+            .sent
+            .iter()
+            .filter(|message| has_type(message, kind))
+            .cloned()
+            .collect()
     };
     cluster.sent.clear();
     cluster.node(others[0]).driver.read_index(1).unwrap();
     cluster.settle();
     assert_eq!(cluster.node(others[0]).reads.len(), 1);
-    let answers = sent(&cluster, MessageType::MsgHeartbeatResp);
-    cluster.cut_off.insert(old);
+    let responses = sent(&cluster, MessageType::MsgHeartbeatResp);
+    cluster.isolated.insert(old);
     cluster.node(others[0]).driver.read_index(1).unwrap();
     cluster.settle();
-    let asked = sent(&cluster, MessageType::MsgReadIndex);
-    assert_eq!((answers.len(), asked.len()), (2, 2));
+    let requests = sent(&cluster, MessageType::MsgReadIndex);
+    assert_eq!((responses.len(), requests.len()), (2, 2));
 
-    for _ in 0..AN_ELECTION {
+    for _ in 0..ELECTION_TICKS {
         for id in others {
             cluster.node(id).driver.tick(0);
         }
@@ -75,7 +79,7 @@ fn answers_to_a_question_do_not_count_when_it_is_asked_again() {
     cluster.propose(new, "a");
     cluster.node(old).driver.read_index(2).unwrap();
     cluster.settle();
-    for message in asked.into_iter().skip(1).chain(answers) {
+    for message in requests.into_iter().skip(1).chain(responses) {
         cluster.step(message);
     }
     cluster.settle();
@@ -83,18 +87,18 @@ fn answers_to_a_question_do_not_count_when_it_is_asked_again() {
 }
 
 #[test]
-fn reads_wait_for_a_leader_and_for_its_first_commit() {
+fn reads_wait_for_leaders_first_commit() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     for id in 1..=3 {
         cluster.node(id).driver.read_index(id).unwrap();
     }
     // The new leader's first entry gets lost, again and again.
-    cluster.loses = |m: &Message| is(m, MessageType::MsgApp) && !m.entries.is_empty();
+    cluster.drops_message = |m: &Message| has_type(m, MessageType::MsgApp) && !m.entries.is_empty();
     cluster.ticks(25);
     let leader = cluster.leader();
     assert!(cluster.nodes.values().all(|node| node.reads.is_empty()));
-    cluster.loses = |_| false;
-    cluster.ticks(AN_ELECTION);
+    cluster.drops_message = |_| false;
+    cluster.ticks(ELECTION_TICKS);
     assert_eq!(cluster.leader(), leader);
     for (id, node) in &cluster.nodes {
         assert_eq!(node.reads.len(), 1, "{id}");
@@ -104,7 +108,7 @@ fn reads_wait_for_a_leader_and_for_its_first_commit() {
 }
 
 #[test]
-fn a_single_voter_reads_without_a_read_index_round() {
+fn single_voter_skips_read_index_round() {
     let mut cluster = Cluster::new(&[7]);
     assert!(!cluster.node(7).driver.reads_alone());
     // What earlier terms have committed is known with the first commit of its own.

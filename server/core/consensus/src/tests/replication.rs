@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use proto::raftpb::MessageType;
 
 #[test]
-fn a_leader_sends_while_its_own_disk_still_writes() {
+fn leader_replicates_before_its_own_sync() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let leader = cluster.leader();
     cluster.node(leader).disk_hangs = true;
@@ -22,7 +22,7 @@ fn a_leader_sends_while_its_own_disk_still_writes() {
 }
 
 #[test]
-fn a_member_alone_commits_only_what_is_durable() {
+fn single_member_commits_only_durable_entries() {
     let mut cluster = Cluster::started(&[7]);
     cluster.node(7).disk_hangs = true;
     cluster.propose(7, "a");
@@ -35,7 +35,7 @@ fn a_member_alone_commits_only_what_is_durable() {
 }
 
 #[test]
-fn a_follower_acknowledges_only_what_is_durable() {
+fn follower_acknowledges_only_durable_entries() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let leader = cluster.leader();
     let followers: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
@@ -45,13 +45,18 @@ fn a_follower_acknowledges_only_what_is_durable() {
     cluster.sent.clear();
     cluster.propose(leader, "a");
     cluster.ticks(3);
-    assert!(!cluster.sent.iter().any(|m| is(m, MessageType::MsgAppResp)));
+    assert!(
+        !cluster
+            .sent
+            .iter()
+            .any(|m| has_type(m, MessageType::MsgAppResp))
+    );
     // It still responds to heartbeats.
     assert!(
         cluster
             .sent
             .iter()
-            .any(|m| is(m, MessageType::MsgHeartbeatResp))
+            .any(|m| has_type(m, MessageType::MsgHeartbeatResp))
     );
     assert!(cluster.node(leader).data.is_empty());
     cluster.node(followers[0]).disk_hangs = false;
@@ -60,7 +65,7 @@ fn a_follower_acknowledges_only_what_is_durable() {
 }
 
 #[test]
-fn many_entries_of_one_proposal_stay_in_order() {
+fn proposed_entries_keep_their_order() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let leader = cluster.leader();
     let follower = leader % 3 + 1;
@@ -78,29 +83,29 @@ fn many_entries_of_one_proposal_stay_in_order() {
 }
 
 #[test]
-fn entries_that_no_majority_has_are_replaced() {
+fn uncommitted_entries_are_replaced() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let old = cluster.leader();
-    cluster.cut_off.insert(old);
+    cluster.isolated.insert(old);
     for data in ["lost", "lost", "lost"] {
         cluster.propose(old, data);
     }
-    cluster.ticks(AN_ELECTION);
+    cluster.ticks(ELECTION_TICKS);
     let new = cluster.leader();
     cluster.propose(new, "kept");
-    cluster.cut_off.clear();
-    cluster.ticks(AN_ELECTION);
+    cluster.isolated.clear();
+    cluster.ticks(ELECTION_TICKS);
     assert_eq!(cluster.data(), ["kept"]);
 }
 
 #[test]
-fn what_followers_forward_is_taken_in_small_messages_however_busy_the_leader_is() {
-    let mut cluster = Cluster::with(&[1, 2, 3], |id| Config {
+fn forwarded_proposals_are_split_and_accepted_under_load() {
+    let mut cluster = Cluster::with_config(&[1, 2, 3], |id| Config {
         max_size_per_msg: 500,
         max_uncommitted_bytes: 1000,
         ..Config::new(id)
     });
-    cluster.ticks(AN_ELECTION);
+    cluster.ticks(ELECTION_TICKS);
     let leader = cluster.leader();
     let follower = [1, 2, 3].into_iter().find(|id| *id != leader).unwrap();
     let entries = |number| vec![bytes::Bytes::from(vec![1; 100]); number];
@@ -114,8 +119,8 @@ fn what_followers_forward_is_taken_in_small_messages_however_busy_the_leader_is(
 }
 
 #[test]
-fn bytes_on_their_way_are_bounded() {
-    let mut cluster = Cluster::with(&[1, 2, 3], |id| Config {
+fn uncommitted_and_unapplied_bytes_are_bounded() {
+    let mut cluster = Cluster::with_config(&[1, 2, 3], |id| Config {
         max_size_per_msg: 500,
         max_uncommitted_bytes: 1000,
         max_unpersisted_bytes: 1000,
@@ -123,17 +128,20 @@ fn bytes_on_their_way_are_bounded() {
         max_committed_bytes_per_output: 500,
         ..Config::new(id)
     });
-    cluster.ticks(AN_ELECTION);
+    cluster.ticks(ELECTION_TICKS);
     let leader = cluster.leader();
-    let all: Vec<u64> = vec![1, 2, 3];
-    for id in &all {
+
+    // Proposals are refused while no disk writes.
+    let members: Vec<u64> = vec![1, 2, 3];
+    for id in &members {
         cluster.node(*id).disk_hangs = true;
     }
     let entry = || vec![bytes::Bytes::from(vec![1; 100])];
     let refused = (0..100).find_map(|_| cluster.node(leader).driver.propose(entry()).err());
     assert_eq!(refused, Some(Error::Overloaded));
     cluster.settle();
-    for id in &all {
+
+    for id in &members {
         cluster.node(*id).disk_hangs = false;
         cluster.node(*id).apply_hangs = true;
     }
@@ -145,7 +153,8 @@ fn bytes_on_their_way_are_bounded() {
     // What was handed out stops growing while nothing of it is applied.
     let handed_out = cluster.node(leader).data.len();
     assert!((4..=15).contains(&handed_out), "{handed_out}");
-    for id in &all {
+
+    for id in &members {
         cluster.node(*id).apply_hangs = false;
         let applied = cluster.node(*id).applied;
         cluster.node(*id).driver.report_applied(applied);
@@ -164,17 +173,20 @@ proptest! {
     /// Members that hang, crash and are cut off apply the same entries, and lose none that were
     /// acknowledged.
     #[test]
-    fn faults_lose_nothing(seed: u64, faults in prop::collection::vec((1u64..=3, 0u8..6, 1usize..25), 1..25)) {
-        let mut cluster = Cluster::with(&[1, 2, 3], |id| Config { seed, cache_bytes: 600, ..Config::new(id) });
+    fn faults_lose_no_acknowledged_entry(
+        seed: u64,
+        faults in prop::collection::vec((1u64..=3, 0u8..6, 1usize..25), 1..25),
+    ) {
+        let mut cluster = Cluster::with_config(&[1, 2, 3], |id| Config { seed, cache_bytes: 600, ..Config::new(id) });
         let mut acknowledged = Vec::new();
         for (step, (id, fault, ticks)) in faults.into_iter().enumerate() {
             match fault {
-                0 => drop(cluster.cut_off.insert(id)),
-                1 => cluster.cut_off.clear(),
+                0 => drop(cluster.isolated.insert(id)),
+                1 => cluster.isolated.clear(),
                 2 => cluster.node(id).disk_hangs = true,
                 3 => cluster.nodes.values_mut().for_each(|node| node.disk_hangs = false),
                 4 => cluster.node(id).restart(),
-                _ => cluster.loses = |m| m.commit.unwrap_or_default() % 3 == 1,
+                _ => cluster.drops_message = |m| m.commit.unwrap_or_default() % 3 == 1,
             }
             let data = format!("{step}");
             for node in cluster.nodes.values_mut() {
@@ -185,18 +197,19 @@ proptest! {
             if applied {
                 acknowledged.push(data);
             }
-            cluster.loses = |_| false;
+            cluster.drops_message = |_| false;
         }
-        cluster.cut_off.clear();
+
+        cluster.isolated.clear();
         cluster.nodes.values_mut().for_each(|node| node.disk_hangs = false);
-        cluster.ticks(3 * AN_ELECTION);
+        cluster.ticks(3 * ELECTION_TICKS);
         let leader = cluster.leader();
         cluster.propose(leader, "last");
         cluster.ticks(3);
         let data = cluster.data();
         prop_assert_eq!(data.last().map(String::as_str), Some("last"));
-        for one in acknowledged {
-            prop_assert!(data.contains(&one), "{} is lost", one);
+        for entry in acknowledged {
+            prop_assert!(data.contains(&entry), "{} is lost", entry);
         }
     }
 }

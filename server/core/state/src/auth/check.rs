@@ -16,30 +16,30 @@ impl Auth {
     /// [`Auth::check_admin_request`].
     pub(crate) fn check(
         &self,
-        by: &AuthInfo,
+        caller: &AuthInfo,
         r: &InternalRaftRequest,
         leases: LeaseKeys<'_>,
     ) -> Result<(), Error> {
         // The order in which etcd tests for request types.
         if let Some(r) = &r.range {
-            self.check_read(by, &r.key, &r.range_end)
+            self.check_read(caller, &r.key, &r.range_end)
         } else if let Some(r) = &r.put {
-            self.check_put(by, r, leases)
+            self.check_put(caller, r, leases)
         } else if let Some(r) = &r.delete_range {
-            self.check_write(by, &r.key, &r.range_end)?;
-            self.check_previous(by, r)
+            self.check_write(caller, &r.key, &r.range_end)?;
+            self.check_previous(caller, r)
         } else if let Some(r) = &r.txn {
-            self.check_txn(by, r, leases)
+            self.check_txn(caller, r, leases)
         } else if let Some(r) = &r.lease_revoke {
-            self.check_lease(by, r.id, leases)
+            self.check_lease(caller, r.id, leases)
         } else if let Some(r) = &r.auth_user_get {
-            let own = r.name == by.username;
-            self.check_admin(by)
-                .or_else(|e| if own { Ok(()) } else { Err(e) })
+            let is_own = r.name == caller.username;
+            self.check_admin(caller)
+                .or_else(|e| if is_own { Ok(()) } else { Err(e) })
         } else if let Some(r) = &r.auth_role_get {
-            let own = self.has_role(&by.username, &r.role);
-            self.check_admin(by)
-                .or_else(|e| if own { Ok(()) } else { Err(e) })
+            let is_own = self.has_role(&caller.username, &r.role);
+            self.check_admin(caller)
+                .or_else(|e| if is_own { Ok(()) } else { Err(e) })
         } else {
             Ok(())
         }
@@ -48,7 +48,7 @@ impl Auth {
     /// Checks that a request that needs the root role has it.
     pub(crate) fn check_admin_request(
         &self,
-        by: &AuthInfo,
+        caller: &AuthInfo,
         r: &InternalRaftRequest,
     ) -> Result<(), Error> {
         let needed = r.auth_enable.is_some()
@@ -64,7 +64,11 @@ impl Auth {
             || r.auth_role_delete.is_some()
             || r.auth_user_list.is_some()
             || r.auth_role_list.is_some();
-        if needed { self.check_admin(by) } else { Ok(()) }
+        if needed {
+            self.check_admin(caller)
+        } else {
+            Ok(())
+        }
     }
 
     /// Checks the permissions for everything in a transaction, whichever branch is taken.
@@ -73,7 +77,7 @@ impl Auth {
     /// The error for the client.
     pub fn check_txn(
         &self,
-        by: &AuthInfo,
+        caller: &AuthInfo,
         r: &TxnRequest,
         leases: LeaseKeys<'_>,
     ) -> Result<(), Error> {
@@ -81,75 +85,91 @@ impl Auth {
             return Ok(());
         }
         for compare in &r.compare {
-            self.check_read(by, &compare.key, &compare.range_end)?;
+            self.check_read(caller, &compare.key, &compare.range_end)?;
         }
-        let ops = r.success.iter().chain(&r.failure);
-        ops.into_iter()
-            .try_for_each(|op| self.check_op(by, op, leases))
+        r.success
+            .iter()
+            .chain(&r.failure)
+            .try_for_each(|op| self.check_op(caller, op, leases))
     }
 
-    fn check_op(&self, by: &AuthInfo, op: &RequestOp, leases: LeaseKeys<'_>) -> Result<(), Error> {
+    fn check_op(
+        &self,
+        caller: &AuthInfo,
+        op: &RequestOp,
+        leases: LeaseKeys<'_>,
+    ) -> Result<(), Error> {
         match &op.request {
-            Some(Request::RequestRange(r)) => self.check_read(by, &r.key, &r.range_end),
-            Some(Request::RequestPut(r)) => self.check_put(by, r, leases),
+            Some(Request::RequestRange(r)) => self.check_read(caller, &r.key, &r.range_end),
+            Some(Request::RequestPut(r)) => self.check_put(caller, r, leases),
             Some(Request::RequestDeleteRange(r)) => {
-                self.check_previous(by, r)?;
-                self.check_write(by, &r.key, &r.range_end)
+                self.check_previous(caller, r)?;
+                self.check_write(caller, &r.key, &r.range_end)
             }
-            Some(Request::RequestTxn(r)) => self.check_txn(by, r, leases),
+            Some(Request::RequestTxn(r)) => self.check_txn(caller, r, leases),
             None => Ok(()),
         }
     }
 
-    fn check_put(&self, by: &AuthInfo, r: &PutRequest, leases: LeaseKeys<'_>) -> Result<(), Error> {
-        self.check_write(by, &r.key, b"")?;
+    fn check_put(
+        &self,
+        caller: &AuthInfo,
+        r: &PutRequest,
+        leases: LeaseKeys<'_>,
+    ) -> Result<(), Error> {
+        self.check_write(caller, &r.key, b"")?;
         // A user that may not revoke a lease may not attach a key to it either.
-        self.check_lease(by, r.lease, leases)?;
+        self.check_lease(caller, r.lease, leases)?;
         if r.prev_kv {
-            self.check_read(by, &r.key, b"")
+            self.check_read(caller, &r.key, b"")
         } else {
             Ok(())
         }
     }
 
     /// A delete that returns the previous values needs read permission.
-    fn check_previous(&self, by: &AuthInfo, r: &DeleteRangeRequest) -> Result<(), Error> {
+    fn check_previous(&self, caller: &AuthInfo, r: &DeleteRangeRequest) -> Result<(), Error> {
         if r.prev_kv {
-            self.check_read(by, &r.key, &r.range_end)
+            self.check_read(caller, &r.key, &r.range_end)
         } else {
             Ok(())
         }
     }
 
     /// Whether all keys of a lease may be written.
-    fn check_lease(&self, by: &AuthInfo, id: i64, leases: LeaseKeys<'_>) -> Result<(), Error> {
-        if self.check_admin(by).is_ok() {
+    fn check_lease(&self, caller: &AuthInfo, id: i64, leases: LeaseKeys<'_>) -> Result<(), Error> {
+        if self.check_admin(caller).is_ok() {
             return Ok(());
         }
         let keys = leases(id);
         keys.iter()
-            .try_for_each(|key| self.check_write(by, key, b""))
+            .try_for_each(|key| self.check_write(caller, key, b""))
     }
 
     /// Whether all of a range may be read; without an end it is the one key.
     ///
     /// # Errors
     /// The error for the client.
-    pub fn check_read(&self, by: &AuthInfo, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
-        self.check_keys(by, key, range_end, Access::Read)
+    pub fn check_read(&self, caller: &AuthInfo, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
+        self.check_keys(caller, key, range_end, Access::Read)
     }
 
     /// Whether all of a range may be written; without an end it is the one key.
     ///
     /// # Errors
     /// The error for the client.
-    pub fn check_write(&self, by: &AuthInfo, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
-        self.check_keys(by, key, range_end, Access::Write)
+    pub fn check_write(
+        &self,
+        caller: &AuthInfo,
+        key: &[u8],
+        range_end: &[u8],
+    ) -> Result<(), Error> {
+        self.check_keys(caller, key, range_end, Access::Write)
     }
 
     fn check_keys(
         &self,
-        by: &AuthInfo,
+        caller: &AuthInfo,
         key: &[u8],
         range_end: &[u8],
         access: Access,
@@ -157,13 +177,13 @@ impl Auth {
         if !self.enabled {
             return Ok(());
         }
-        if by.revision == 0 {
+        if caller.revision == 0 {
             return Err(Error::UserEmpty);
         }
-        if by.revision < self.revision {
+        if caller.revision < self.revision {
             return Err(Error::AuthOldRevision);
         }
-        let name = by.username.as_bytes();
+        let name = caller.username.as_bytes();
         let user = self.users.get(name).ok_or(Error::PermissionDenied)?;
         let grants = self.grants.get(name);
         let permitted = super::has_root_role(user)
@@ -175,18 +195,18 @@ impl Auth {
         }
     }
 
-    /// Checks that a user has the root role. The auth revision of `by` does not matter here.
+    /// Checks that a user has the root role. The auth revision of `caller` does not matter here.
     ///
     /// # Errors
     /// The error for the client.
-    pub fn check_admin(&self, by: &AuthInfo) -> Result<(), Error> {
+    pub fn check_admin(&self, caller: &AuthInfo) -> Result<(), Error> {
         if !self.enabled {
             return Ok(());
         }
-        if by.username.is_empty() {
+        if caller.username.is_empty() {
             return Err(Error::UserEmpty);
         }
-        let user = self.users.get(by.username.as_bytes());
+        let user = self.users.get(caller.username.as_bytes());
         if super::has_root_role(user.ok_or(Error::UserNotFound)?) {
             Ok(())
         } else {

@@ -7,11 +7,11 @@
 use proto::authpb::Permission;
 
 /// Slices up to this length are sorted by insertion.
-const INSERTION: usize = 12;
+const MAX_INSERTION_LEN: usize = 12;
 /// From this length on, misplaced elements are shifted, and pivots are medians of medians.
-const LONG: usize = 50;
+const MIN_NINTHER_LEN: usize = 50;
 /// Maximum number of misplaced elements that are shifted.
-const SHIFTS: usize = 5;
+const MAX_SHIFTS: usize = 5;
 /// The number of swaps when the pivot candidates are in descending order.
 const ALL_SWAPPED: usize = 12;
 
@@ -25,26 +25,29 @@ pub(super) fn sort(permissions: &mut [Permission]) {
 struct Sort<'a>(&'a mut [Permission]);
 
 impl Sort<'_> {
-    fn less(&self, a: usize, b: usize) -> bool {
+    fn is_less(&self, a: usize, b: usize) -> bool {
         self.0[a].key < self.0[b].key
     }
 
     /// Sorts what begins at `from`.
     fn quicksort(&mut self, mut from: usize, mut limit: u32) {
         let mut to = self.0.len();
-        let (mut balanced, mut partitioned) = (true, true);
+        let mut balanced = true;
+        let mut partitioned = true;
         loop {
             let length = to - from;
-            if length <= INSERTION {
+            if length <= MAX_INSERTION_LEN {
                 return self.insertion_sort(from, to);
             }
             if limit == 0 {
                 return self.heapsort(from, to);
             }
+
             if !balanced {
                 self.shuffle(from, length);
                 limit -= 1;
             }
+
             let (mut pivot, swaps) = self.choose_pivot(from, length);
             if swaps == ALL_SWAPPED {
                 self.0[from..to].reverse();
@@ -54,13 +57,16 @@ impl Sort<'_> {
             if balanced && partitioned && rising && self.sort_if_nearly_sorted(from, to) {
                 return;
             }
-            if from > 0 && !self.less(from - 1, pivot) {
-                from = self.split_equal(from, to, pivot);
+
+            if from > 0 && !self.is_less(from - 1, pivot) {
+                from = self.partition_equal(from, to, pivot);
                 continue;
             }
+
             let middle;
-            (middle, partitioned) = self.split(from, to, pivot);
-            let (left, right) = (middle - from, to - middle);
+            (middle, partitioned) = self.partition(from, to, pivot);
+            let left = middle - from;
+            let right = to - middle;
             balanced = left.min(right) >= length / 8;
             if left < right {
                 Sort(&mut self.0[..middle]).quicksort(from, limit);
@@ -73,23 +79,23 @@ impl Sort<'_> {
     }
 
     fn insertion_sort(&mut self, from: usize, to: usize) {
-        for at in from + 1..to {
-            self.move_left(from, at);
+        for index in from + 1..to {
+            self.move_left(from, index);
         }
     }
 
     /// Moves an element to the left, past all that are greater.
-    fn move_left(&mut self, from: usize, mut at: usize) {
-        while at > from && self.less(at, at - 1) {
-            self.0.swap(at, at - 1);
-            at -= 1;
+    fn move_left(&mut self, from: usize, mut index: usize) {
+        while index > from && self.is_less(index, index - 1) {
+            self.0.swap(index, index - 1);
+            index -= 1;
         }
     }
 
     fn heapsort(&mut self, from: usize, to: usize) {
         let length = to - from;
-        for at in (0..=(length - 1) / 2).rev() {
-            self.sift_down(from, at, length);
+        for index in (0..=(length - 1) / 2).rev() {
+            self.sift_down(from, index, length);
         }
         for end in (0..length).rev() {
             self.0.swap(from, from + end);
@@ -103,10 +109,10 @@ impl Sort<'_> {
             if child >= end {
                 return;
             }
-            if child + 1 < end && self.less(from + child, from + child + 1) {
+            if child + 1 < end && self.is_less(from + child, from + child + 1) {
                 child += 1;
             }
-            if !self.less(from + root, from + child) {
+            if !self.is_less(from + root, from + child) {
                 return;
             }
             self.0.swap(from + root, from + child);
@@ -119,7 +125,7 @@ impl Sort<'_> {
         let mut random = length as u64;
         let modulus = 1_usize << (usize::BITS - length.leading_zeros());
         let middle = length / 4 * 2;
-        for at in middle - 1..=middle + 1 {
+        for index in middle - 1..=middle + 1 {
             random ^= random << 13;
             random ^= random >> 7;
             random ^= random << 17;
@@ -127,23 +133,24 @@ impl Sort<'_> {
             if other >= length {
                 other -= length;
             }
-            self.0.swap(from + at, from + other);
+            self.0.swap(from + index, from + other);
         }
     }
 
     /// A pivot, and how many of those looked at were out of order.
     fn choose_pivot(&self, from: usize, length: usize) -> (usize, usize) {
         let mut swaps = 0;
-        let mut at = [1, 2, 3].map(|quarter| from + length / 4 * quarter);
-        if length >= LONG {
-            at = at.map(|at| self.median([at - 1, at, at + 1], &mut swaps));
+        let mut candidates = [1, 2, 3].map(|quarter| from + length / 4 * quarter);
+        if length >= MIN_NINTHER_LEN {
+            candidates =
+                candidates.map(|index| self.median([index - 1, index, index + 1], &mut swaps));
         }
-        (self.median(at, &mut swaps), swaps)
+        (self.median(candidates, &mut swaps), swaps)
     }
 
     fn median(&self, [mut a, mut b, mut c]: [usize; 3], swaps: &mut usize) -> usize {
         let mut order = |a: &mut usize, b: &mut usize| {
-            if self.less(*b, *a) {
+            if self.is_less(*b, *a) {
                 *swaps += 1;
                 std::mem::swap(a, b);
             }
@@ -156,23 +163,23 @@ impl Sort<'_> {
 
     /// Tries whether it is nearly sorted, and sorts it then. A short one must be sorted already.
     fn sort_if_nearly_sorted(&mut self, from: usize, to: usize) -> bool {
-        let mut at = from + 1;
-        for _ in 0..SHIFTS {
-            while at < to && !self.less(at, at - 1) {
-                at += 1;
+        let mut index = from + 1;
+        for _ in 0..MAX_SHIFTS {
+            while index < to && !self.is_less(index, index - 1) {
+                index += 1;
             }
-            if at == to {
+            if index == to {
                 return true;
             }
-            if to - from < LONG {
+            if to - from < MIN_NINTHER_LEN {
                 return false;
             }
-            self.0.swap(at, at - 1);
-            if at - from >= 2 {
-                self.move_left(0, at - 1);
+            self.0.swap(index, index - 1);
+            if index - from >= 2 {
+                self.move_left(0, index - 1);
             }
-            let mut next = at + 1;
-            while next < to && self.less(next, next - 1) {
+            let mut next = index + 1;
+            while next < to && self.is_less(next, next - 1) {
                 self.0.swap(next, next - 1);
                 next += 1;
             }
@@ -182,15 +189,16 @@ impl Sort<'_> {
 
     /// Moves the elements less than the pivot in front of it. Returns the pivot's position, and whether they already
     /// were in front.
-    fn split(&mut self, from: usize, to: usize, pivot: usize) -> (usize, bool) {
+    fn partition(&mut self, from: usize, to: usize, pivot: usize) -> (usize, bool) {
         self.0.swap(from, pivot);
-        let (mut left, mut right) = (from + 1, to - 1);
+        let mut left = from + 1;
+        let mut right = to - 1;
         let mut swapped = false;
         loop {
-            while left <= right && self.less(left, from) {
+            while left <= right && self.is_less(left, from) {
                 left += 1;
             }
-            while left <= right && !self.less(right, from) {
+            while left <= right && !self.is_less(right, from) {
                 right -= 1;
             }
             if left > right {
@@ -205,14 +213,15 @@ impl Sort<'_> {
     }
 
     /// Puts what equals the pivot in front, when nothing is less. Returns where the rest begins.
-    fn split_equal(&mut self, from: usize, to: usize, pivot: usize) -> usize {
+    fn partition_equal(&mut self, from: usize, to: usize, pivot: usize) -> usize {
         self.0.swap(from, pivot);
-        let (mut left, mut right) = (from + 1, to - 1);
+        let mut left = from + 1;
+        let mut right = to - 1;
         loop {
-            while left <= right && !self.less(from, left) {
+            while left <= right && !self.is_less(from, left) {
                 left += 1;
             }
-            while left <= right && self.less(from, right) {
+            while left <= right && self.is_less(from, right) {
                 right -= 1;
             }
             if left > right {
@@ -231,15 +240,15 @@ mod tests {
 
     /// Permissions with these keys, each with its place as its range end.
     fn permissions(keys: impl Iterator<Item = u8>) -> Vec<Permission> {
-        let of = |(place, key): (usize, u8)| Permission {
+        let permission = |(place, key): (usize, u8)| Permission {
             perm_type: 0,
             key: vec![key].into(),
             range_end: (place as u32).to_be_bytes().to_vec().into(),
         };
-        keys.enumerate().map(of).collect()
+        keys.enumerate().map(permission).collect()
     }
 
-    /// A hash of what [`sort`] leaves of many lists.
+    /// An FNV-1a hash of what [`sort`] leaves of many lists.
     struct Digest(u64);
 
     impl Digest {
@@ -253,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_keys_are_left_as_gos_sort_leaves_them() {
+    fn equal_keys_are_ordered_as_by_go() {
         let mut digest = Digest(0xcbf2_9ce4_8422_2325);
         let mut random = 1_u64;
         for length in (0..80).chain([200, 1000]) {
@@ -279,16 +288,18 @@ mod tests {
     }
 
     #[test]
-    fn few_and_many_keep_their_order_and_some_do_not() {
-        let places = |length: usize, key: u8| {
-            let keys = (0..length - 1).map(|at| (at / 4) as u8).chain([1]);
+    fn sort_is_stable_only_for_some_lengths() {
+        let original_positions = |length: usize, key: u8| {
+            let keys = (0..length - 1).map(|index| (index / 4) as u8).chain([1]);
             let mut sorted = permissions(keys);
             sort(&mut sorted);
-            let of_key = sorted.iter().filter(|found| found.key[..] == [key]);
-            of_key.map(|found| found.range_end[3]).collect::<Vec<u8>>()
+            let with_key = sorted.iter().filter(|found| found.key[..] == [key]);
+            with_key
+                .map(|found| found.range_end[3])
+                .collect::<Vec<u8>>()
         };
-        assert_eq!(places(12, 1), [4, 5, 6, 7, 11]);
-        assert_eq!(places(60, 1), [4, 5, 6, 7, 59]);
-        assert_eq!(places(20, 2), [10, 9, 11, 8]);
+        assert_eq!(original_positions(12, 1), [4, 5, 6, 7, 11]);
+        assert_eq!(original_positions(60, 1), [4, 5, 6, 7, 59]);
+        assert_eq!(original_positions(20, 2), [10, 9, 11, 8]);
     }
 }

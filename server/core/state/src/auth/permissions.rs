@@ -33,10 +33,10 @@ impl Grants {
                 continue;
             };
             if kind != Type::Write {
-                grants.read.given.push(range.clone());
+                grants.read.granted.push(range.clone());
             }
             if kind != Type::Read {
-                grants.write.given.push(range);
+                grants.write.granted.push(range);
             }
         }
         grants.read.merge();
@@ -70,7 +70,7 @@ type Range = (Bytes, Option<Bytes>);
 /// Ranges as they were granted, and the same in order and joined.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Ranges {
-    given: Vec<Range>,
+    granted: Vec<Range>,
     joined: Vec<Range>,
 }
 
@@ -91,9 +91,9 @@ impl Ranges {
     /// Sorts the ranges and joins those that touch: permissions side by side permit a range over
     /// both.
     fn merge(&mut self) {
-        let mut given = self.given.clone();
-        given.sort();
-        for (begin, end) in given {
+        let mut granted = self.granted.clone();
+        granted.sort();
+        for (begin, end) in granted {
             match self.joined.last_mut() {
                 Some(last) if End::of(last.1.as_ref()) >= End::Before(&begin) => {
                     if End::of(end.as_ref()) > End::of(last.1.as_ref()) {
@@ -110,14 +110,17 @@ impl Ranges {
         if key.is_empty() {
             return false;
         }
-        let behind = self.joined.partition_point(|(begin, _)| begin <= key);
-        let Some((_, last)) = behind.checked_sub(1).and_then(|at| self.joined.get(at)) else {
+        let started = self.joined.partition_point(|(begin, _)| begin <= key);
+        let Some((_, last)) = started
+            .checked_sub(1)
+            .and_then(|index| self.joined.get(index))
+        else {
             return false;
         };
         let last = End::of(last.as_ref());
-        let holds = End::Before(key) < last && end <= last;
+        let is_covered = End::Before(key) < last && end <= last;
         // Clients send a reversed range only by mistake, so the tree is built for each such request.
-        holds && (end > End::Before(key) || Tree::of(&self.given).search_finds(key, end))
+        is_covered && (end > End::Before(key) || Tree::of(&self.granted).search_finds(key, end))
     }
 }
 
@@ -159,6 +162,8 @@ mod tests {
             permission(Type::Readwrite, "x", "\0"),
         ];
         let grants = Grants::of(granted.iter());
+
+        // Key, range end, and whether they may be read and written.
         let check = |key: &str, end: &str, read: bool, write: bool| {
             let permit = |access| grants.is_permitted(key.as_bytes(), end.as_bytes(), access);
             let found = (permit(Access::Read), permit(Access::Write));
@@ -187,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_may_be_permitted() {
+    fn open_range_permits_every_key() {
         let all = permission(Type::Readwrite, "\0", "\0");
         let grants = Grants::of([&all].into_iter());
         assert!(grants.is_permitted(b"\0", b"\0", Access::Write));
@@ -196,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_permission_needs_a_range_that_can_hold_a_key() {
+    fn permission_with_empty_range_is_invalid() {
         for (key, end, valid) in [
             ("a", "", true),
             ("a", "b", true),

@@ -46,7 +46,7 @@ pub(crate) enum TokenChange {
 
 /// What an auth request did.
 #[derive(Debug)]
-pub(crate) struct Done {
+pub(crate) struct AuthOutcome {
     pub reply: AuthReply,
     pub rows: Vec<RowChange>,
     pub tokens: Option<TokenChange>,
@@ -63,13 +63,13 @@ struct Apply<'a> {
 /// Whether a request holds an unhashed password, as etcd before 3.5 wrote them. Each member would hash it with a
 /// different salt.
 pub(crate) fn has_clear_password(r: &InternalRaftRequest) -> bool {
-    let clear = |password: &str, hash: &str| !password.is_empty() && hash.is_empty();
-    let adds = r.auth_user_add.as_ref().is_some_and(|r| {
-        let unused = r.options.is_some_and(|options| options.no_password);
-        !unused && clear(&r.password, &r.hashed_password)
+    let is_clear = |password: &str, hash: &str| !password.is_empty() && hash.is_empty();
+    let adds_clear = r.auth_user_add.as_ref().is_some_and(|r| {
+        let is_unused = r.options.is_some_and(|options| options.no_password);
+        !is_unused && is_clear(&r.password, &r.hashed_password)
     });
     let change = r.auth_user_change_password.as_ref();
-    adds || change.is_some_and(|r| clear(&r.password, &r.hashed_password))
+    adds_clear || change.is_some_and(|r| is_clear(&r.password, &r.hashed_password))
 }
 
 /// Whether this is an auth request.
@@ -100,14 +100,14 @@ pub(crate) fn apply(
     r: &InternalRaftRequest,
     index: u64,
     header: Option<ResponseHeader>,
-) -> Result<Done, Error> {
+) -> Result<AuthOutcome, Error> {
     let mut apply = Apply {
         auth,
         rows: Vec::new(),
         tokens: None,
     };
     let reply = apply.dispatch(r, index, header)?;
-    Ok(Done {
+    Ok(AuthOutcome {
         reply,
         rows: apply.rows,
         tokens: apply.tokens,
@@ -153,7 +153,7 @@ impl Apply<'_> {
         } else if let Some(r) = &r.auth_role_grant_permission {
             self.role_grant_permission(r)
         } else if let Some(r) = &r.auth_role_get {
-            let perm = permissions_shown(self.role(&r.role)?);
+            let perm = visible_permissions(self.role(&r.role)?);
             return Ok(AuthReply::Role(AuthRoleGetResponse { header, perm }));
         } else if let Some(r) = &r.auth_role_revoke_permission {
             self.role_revoke_permission(r)
@@ -232,7 +232,8 @@ impl Apply<'_> {
     }
 
     fn write_enabled(&mut self, row: &'static [u8]) {
-        let (key, row) = (Bytes::from_static(ENABLED), Bytes::from_static(row));
+        let key = Bytes::from_static(ENABLED);
+        let row = Bytes::from_static(row);
         let enabled = row == ON;
         self.auth_mut().enabled = enabled;
         self.tokens = Some(TokenChange::Enabled(enabled));
@@ -292,10 +293,10 @@ impl Apply<'_> {
         if r.role != ROOT {
             self.role(&r.role)?;
         }
-        let Err(at) = user.roles.binary_search(&r.role) else {
+        let Err(position) = user.roles.binary_search(&r.role) else {
             return Ok(());
         };
-        user.roles.insert(at, r.role.clone());
+        user.roles.insert(position, r.role.clone());
         self.put_user(user);
         self.record_change();
         Ok(())
@@ -306,9 +307,9 @@ impl Apply<'_> {
             return Err(Error::InvalidAuthMgmt);
         }
         let mut user = self.user(&r.name)?;
-        let had = user.roles.len();
+        let count_before = user.roles.len();
         user.roles.retain(|role| *role != r.role);
-        if user.roles.len() == had {
+        if user.roles.len() == count_before {
             return Err(Error::RoleNotGranted);
         }
         self.put_user(user);
@@ -339,8 +340,8 @@ impl Apply<'_> {
         self.auth_mut().roles.remove(name.as_bytes());
         self.rows.push((Family::AuthRoles, key, None));
         let users = self.auth.users.values();
-        let of_role = |user: &&User| user.roles.iter().any(|role| role == name);
-        for mut user in users.filter(of_role).cloned().collect::<Vec<_>>() {
+        let has_role = |user: &&User| user.roles.iter().any(|role| role == name);
+        for mut user in users.filter(has_role).cloned().collect::<Vec<_>>() {
             user.roles.retain(|role| role != name);
             self.put_user(user);
         }
@@ -375,10 +376,10 @@ impl Apply<'_> {
 
     fn role_revoke_permission(&mut self, r: &AuthRoleRevokePermissionRequest) -> Result<(), Error> {
         let mut role = self.role(&r.role)?;
-        let had = role.key_permission.len();
-        let other = |found: &Permission| found.key != r.key || found.range_end != r.range_end;
-        role.key_permission.retain(other);
-        if role.key_permission.len() == had {
+        let count_before = role.key_permission.len();
+        let is_other = |found: &Permission| found.key != r.key || found.range_end != r.range_end;
+        role.key_permission.retain(is_other);
+        if role.key_permission.len() == count_before {
             return Err(Error::PermissionNotGranted);
         }
         self.put_role(role);
@@ -401,13 +402,15 @@ impl Apply<'_> {
     }
 
     fn put_user(&mut self, user: User) {
-        let (key, row) = (user.name.clone(), user.encode_to_vec().into());
+        let key = user.name.clone();
+        let row = user.encode_to_vec().into();
         self.rows.push((Family::AuthUsers, key.clone(), Some(row)));
         self.auth_mut().users.insert(key, user);
     }
 
     fn put_role(&mut self, role: Role) {
-        let (key, row) = (role.name.clone(), role.encode_to_vec().into());
+        let key = role.name.clone();
+        let row = role.encode_to_vec().into();
         self.rows.push((Family::AuthRoles, key.clone(), Some(row)));
         self.auth_mut().roles.insert(key, role);
     }
@@ -438,7 +441,7 @@ fn decode_password(hashed: &str) -> Result<Bytes, Error> {
 }
 
 /// The role root has no permissions of its own, and may do everything.
-fn permissions_shown(mut role: Role) -> Vec<Permission> {
+fn visible_permissions(mut role: Role) -> Vec<Permission> {
     if role.name != ROOT.as_bytes() {
         return mem::take(&mut role.key_permission);
     }

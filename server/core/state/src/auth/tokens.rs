@@ -6,20 +6,20 @@ use std::{collections::HashMap, time::Duration};
 /// How long an unused token stays valid by default.
 pub const TOKEN_TTL: Duration = Duration::from_secs(300);
 /// Minimum interval between two removals of expired tokens.
-const SWEEP_EVERY: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The valid tokens. `now` is the time since any fixed origin, always the same one.
 pub struct Tokens {
     ttl: Duration,
     enabled: bool,
     tokens: HashMap<String, Token>,
-    swept: Duration,
+    last_sweep: Duration,
 }
 
 struct Token {
     user: String,
     /// The last moment at which it is valid.
-    until: Duration,
+    expires: Duration,
 }
 
 impl Default for Tokens {
@@ -34,7 +34,7 @@ impl Tokens {
             ttl: TOKEN_TTL,
             enabled,
             tokens: HashMap::new(),
-            swept: Duration::ZERO,
+            last_sweep: Duration::ZERO,
         }
     }
 
@@ -55,18 +55,17 @@ impl Tokens {
         if !self.enabled {
             return;
         }
-        if now >= self.swept + SWEEP_EVERY {
-            self.swept = now;
-            self.tokens.retain(|_, token| token.until >= now);
+        if now >= self.last_sweep + SWEEP_INTERVAL {
+            self.last_sweep = now;
+            self.tokens.retain(|_, token| token.expires >= now);
         }
-        let token = (token.to_owned(), self.token(user, now));
-        self.tokens.extend([token]);
+        self.tokens.insert(token.to_owned(), self.token(user, now));
     }
 
     fn token(&self, user: &str, now: Duration) -> Token {
         Token {
             user: user.to_owned(),
-            until: now + self.ttl,
+            expires: now + self.ttl,
         }
     }
 
@@ -77,15 +76,15 @@ impl Tokens {
             Some(token) => token,
             // Earlier releases of Cairn end a token with the index of its entry. They can be members of this cluster.
             None => {
-                let (letters, _) = token.split_once('.')?;
+                let (random_part, _) = token.split_once('.')?;
                 let before = token_index(token)?.checked_sub(1)?;
-                self.tokens.get_mut(&format!("{letters}.{before}"))?
+                self.tokens.get_mut(&format!("{random_part}.{before}"))?
             }
         };
-        if token.until < now {
+        if token.expires < now {
             return None;
         }
-        token.until = now + ttl;
+        token.expires = now + ttl;
         Some(token.user.clone())
     }
 
@@ -116,44 +115,44 @@ pub fn token_index(token: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn at(seconds: u64) -> Duration {
+    fn secs(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
     }
 
     #[test]
-    fn a_token_ends_when_it_is_not_used() {
+    fn unused_token_expires() {
         let mut tokens = Tokens::new(true);
-        tokens.assign("x.7", "ann", at(0));
-        tokens.assign("y.8", "bob", at(0));
-        assert_eq!(tokens.user_of("x.7", at(300)).as_deref(), Some("ann"));
-        assert_eq!(tokens.user_of("x.7", at(600)).as_deref(), Some("ann"));
-        assert_eq!(tokens.user_of("y.8", at(301)), None);
-        assert_eq!(tokens.user_of("z.9", at(0)), None);
-        tokens.assign("z.9", "bob", at(700));
+        tokens.assign("x.7", "ann", secs(0));
+        tokens.assign("y.8", "bob", secs(0));
+        assert_eq!(tokens.user_of("x.7", secs(300)).as_deref(), Some("ann"));
+        assert_eq!(tokens.user_of("x.7", secs(600)).as_deref(), Some("ann"));
+        assert_eq!(tokens.user_of("y.8", secs(301)), None);
+        assert_eq!(tokens.user_of("z.9", secs(0)), None);
+        tokens.assign("z.9", "bob", secs(700));
         assert_eq!(tokens.len(), 2);
-        tokens.set_ttl(at(2));
-        assert_eq!(tokens.user_of("z.9", at(1000)).as_deref(), Some("bob"));
-        assert_eq!(tokens.user_of("z.9", at(1003)), None);
+        tokens.set_ttl(secs(2));
+        assert_eq!(tokens.user_of("z.9", secs(1000)).as_deref(), Some("bob"));
+        assert_eq!(tokens.user_of("z.9", secs(1003)), None);
     }
 
     #[test]
-    fn tokens_end_with_their_user_and_with_authentication() {
+    fn tokens_end_with_user_or_disabled_auth() {
         let mut tokens = Tokens::new(false);
-        tokens.assign("x.7", "ann", at(0));
+        tokens.assign("x.7", "ann", secs(0));
         assert!(tokens.is_empty());
         tokens.set_enabled(true);
-        tokens.assign("x.7", "ann", at(0));
-        tokens.assign("y.8", "bob", at(0));
+        tokens.assign("x.7", "ann", secs(0));
+        tokens.assign("y.8", "bob", secs(0));
         tokens.invalidate("ann");
-        assert_eq!(tokens.user_of("x.7", at(1)), None);
-        assert_eq!(tokens.user_of("y.8", at(1)).as_deref(), Some("bob"));
+        assert_eq!(tokens.user_of("x.7", secs(1)), None);
+        assert_eq!(tokens.user_of("y.8", secs(1)).as_deref(), Some("bob"));
         tokens.set_enabled(false);
         tokens.set_enabled(true);
-        assert_eq!(tokens.user_of("y.8", at(1)), None);
+        assert_eq!(tokens.user_of("y.8", secs(1)), None);
     }
 
     #[test]
-    fn a_simple_token_names_its_entry() {
+    fn token_index_is_parsed() {
         for (token, index) in [
             ("abc.7", Some(7)),
             (".0", Some(0)),

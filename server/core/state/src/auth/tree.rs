@@ -20,7 +20,7 @@ struct Node<'a> {
     begin: &'a [u8],
     end: End<'a>,
     /// The greatest end in the subtree.
-    greatest: End<'a>,
+    max_end: End<'a>,
     children: [usize; 2],
     parent: usize,
     red: bool,
@@ -42,16 +42,18 @@ impl<'a> Tree<'a> {
 
     fn insert(&mut self, begin: &'a [u8], end: End<'a>) {
         let new = self.nodes.len();
-        let (mut parent, mut at, mut side) = (NONE, self.root, LEFT);
-        while let Some(node) = self.nodes.get(at) {
-            parent = at;
+        let mut parent = NONE;
+        let mut id = self.root;
+        let mut side = LEFT;
+        while let Some(node) = self.nodes.get(id) {
+            parent = id;
             side = usize::from((begin, end) >= (node.begin, node.end));
-            at = node.children[side];
+            id = node.children[side];
         }
         self.nodes.push(Node {
             begin,
             end,
-            greatest: end,
+            max_end: end,
             children: [NONE; 2],
             parent,
             red: true,
@@ -63,13 +65,13 @@ impl<'a> Tree<'a> {
         self.recolour(new);
     }
 
-    fn is_red(&self, at: usize) -> bool {
-        self.nodes.get(at).is_some_and(|node| node.red)
+    fn is_red(&self, id: usize) -> bool {
+        self.nodes.get(id).is_some_and(|node| node.red)
     }
 
-    fn recolour(&mut self, mut at: usize) {
-        while self.is_red(self.nodes[at].parent) {
-            let parent = self.nodes[at].parent;
+    fn recolour(&mut self, mut id: usize) {
+        while self.is_red(self.nodes[id].parent) {
+            let parent = self.nodes[id].parent;
             // A red node is never the root.
             let grandparent = self.nodes[parent].parent;
             let side = usize::from(self.nodes[grandparent].children[RIGHT] == parent);
@@ -78,14 +80,14 @@ impl<'a> Tree<'a> {
                 self.nodes[parent].red = false;
                 self.nodes[uncle].red = false;
                 self.nodes[grandparent].red = true;
-                at = grandparent;
+                id = grandparent;
                 continue;
             }
-            if self.nodes[parent].children[1 - side] == at {
-                at = parent;
-                self.rotate(at, side);
+            if self.nodes[parent].children[1 - side] == id {
+                id = parent;
+                self.rotate(id, side);
             }
-            let parent = self.nodes[at].parent;
+            let parent = self.nodes[id].parent;
             self.nodes[parent].red = false;
             self.nodes[grandparent].red = true;
             self.rotate(grandparent, 1 - side);
@@ -95,34 +97,34 @@ impl<'a> Tree<'a> {
     }
 
     /// Moves a node down to `side`; its other child takes its place.
-    fn rotate(&mut self, at: usize, side: usize) {
-        let up = self.nodes[at].children[1 - side];
-        let between = self.nodes[up].children[side];
-        let parent = self.nodes[at].parent;
-        self.nodes[at].children[1 - side] = between;
-        if between != NONE {
-            self.nodes[between].parent = at;
+    fn rotate(&mut self, id: usize, side: usize) {
+        let child = self.nodes[id].children[1 - side];
+        let grandchild = self.nodes[child].children[side];
+        let parent = self.nodes[id].parent;
+        self.nodes[id].children[1 - side] = grandchild;
+        if grandchild != NONE {
+            self.nodes[grandchild].parent = id;
         }
-        self.nodes[up].parent = parent;
+        self.nodes[child].parent = parent;
         match parent {
-            NONE => self.root = up,
+            NONE => self.root = child,
             parent => {
-                let of = usize::from(self.nodes[parent].children[RIGHT] == at);
-                self.nodes[parent].children[of] = up;
+                let parent_side = usize::from(self.nodes[parent].children[RIGHT] == id);
+                self.nodes[parent].children[parent_side] = child;
             }
         }
-        self.nodes[up].children[side] = at;
-        self.nodes[at].parent = up;
+        self.nodes[child].children[side] = id;
+        self.nodes[id].parent = child;
     }
 
     /// The depth is bounded by the tree's balance.
-    fn compute_max_end(&mut self, at: usize) -> Option<End<'a>> {
-        let node = self.nodes.get(at)?;
+    fn compute_max_end(&mut self, id: usize) -> Option<End<'a>> {
+        let node = self.nodes.get(id)?;
         let (end, [left, right]) = (node.end, node.children);
-        let below = self.compute_max_end(left).max(self.compute_max_end(right));
-        let greatest = below.map_or(end, |below| below.max(end));
-        self.nodes[at].greatest = greatest;
-        Some(greatest)
+        let children_end = self.compute_max_end(left).max(self.compute_max_end(right));
+        let max_end = children_end.map_or(end, |children_end| children_end.max(end));
+        self.nodes[id].max_end = max_end;
+        Some(max_end)
     }
 
     /// Whether a search for the reversed range `[key, end)` reaches a range that holds `key`.
@@ -130,8 +132,8 @@ impl<'a> Tree<'a> {
         self.walk(self.root, key, end)
     }
 
-    fn walk(&self, at: usize, key: &[u8], end: End<'_>) -> bool {
-        let Some(node) = self.nodes.get(at) else {
+    fn walk(&self, id: usize, key: &[u8], end: End<'_>) -> bool {
+        let Some(node) = self.nodes.get(id) else {
             return false;
         };
         let [left, right] = node.children;
@@ -140,7 +142,7 @@ impl<'a> Tree<'a> {
             self.walk(left, key, end)
         } else if End::Before(key) < node.end {
             true
-        } else if node.greatest <= End::Before(key) || begin >= end {
+        } else if node.max_end <= End::Before(key) || begin >= end {
             // A search for a well-ordered range would find nothing in this subtree.
             false
         } else {

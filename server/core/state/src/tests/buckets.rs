@@ -26,13 +26,13 @@ impl Buckets {
     }
 
     fn bucket(&mut self, name: &str) -> &mut Vec<Row> {
-        let found = self.buckets.iter_mut().find(|(of, _)| of == name);
+        let found = self.buckets.iter_mut().find(|(bucket, _)| bucket == name);
         &mut found.unwrap().1
     }
 
     fn set(&mut self, bucket: &str, key: &[u8], value: &[u8]) {
         let rows = self.bucket(bucket);
-        rows.retain(|(of, _)| of != key);
+        rows.retain(|(existing, _)| existing != key);
         rows.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
         rows.sort();
     }
@@ -42,7 +42,8 @@ impl Buckets {
         let mut lines = Vec::new();
         for (name, rows) in &self.buckets {
             for (key, value) in rows {
-                let (key, value) = (key.escape_ascii(), value.escape_ascii());
+                let key = key.escape_ascii();
+                let value = value.escape_ascii();
                 lines.push(format!("{name} {key} = {value}"));
             }
         }
@@ -71,14 +72,19 @@ impl BucketSource for Buckets {
     type Error = String;
 
     fn buckets(&self) -> Result<Vec<Vec<u8>>, String> {
-        let names = self.buckets.iter();
-        Ok(names.map(|(name, _)| name.clone().into_bytes()).collect())
+        Ok(self
+            .buckets
+            .iter()
+            .map(|(name, _)| name.clone().into_bytes())
+            .collect())
     }
 
     fn rows(&self, bucket: &[u8]) -> Result<impl Iterator<Item = BucketRow<String>>, String> {
-        let found = self.buckets.iter();
-        let found = found.filter(move |(name, _)| name.as_bytes() == bucket);
-        Ok(found.flat_map(|(_, rows)| rows.iter().cloned().map(Ok)))
+        Ok(self
+            .buckets
+            .iter()
+            .filter(move |(name, _)| name.as_bytes() == bucket)
+            .flat_map(|(_, rows)| rows.iter().cloned().map(Ok)))
     }
 }
 
@@ -96,8 +102,9 @@ pub(super) fn snapshot(machine: &Machine<MemEngine>) -> MemSnapshot {
 /// Everything that a state has, but for what depends on how batches were cut: how keys lie in the
 /// buckets of counts, and the high-water mark of the size.
 fn rows_of(machine: &Machine<MemEngine>) -> Vec<(Family, Bytes, Bytes)> {
-    let rows = all_rows(machine.engine()).into_iter();
-    rows.filter(|(family, ..)| *family != Family::Count)
+    all_rows(machine.engine())
+        .into_iter()
+        .filter(|(family, ..)| *family != Family::Count)
         .collect()
 }
 
@@ -109,9 +116,9 @@ pub(super) fn finish_compaction(machine: &mut Machine<MemEngine>) {
 
 /// What was read from the database of an etcd 3.7.3 that did the same, its IDs and URLs replaced.
 #[test]
-fn the_rows_are_those_of_etcd() {
+fn exported_rows_match_etcd() {
     let mut machine = open(&Arc::new(MemEngine::default()));
-    let mut log = whole_log();
+    let mut log = sample_log();
     log.grant(0x7ee1, 600);
     log.put("l", "x", 0x7ee1);
     log.change(members::add(
@@ -130,6 +137,7 @@ fn the_rows_are_those_of_etcd() {
         }),
         ..InternalRaftRequest::default()
     });
+
     run(&mut machine, &log);
     finish_compaction(&mut machine);
     let buckets = Buckets::of(&snapshot(&machine));
@@ -149,6 +157,7 @@ fn the_rows_are_those_of_etcd() {
             "meta"
         ]
     );
+
     let zeros = r"\x00".repeat(8);
     let compacted = format!(r"{}\x04_{zeros}", r"\x00".repeat(7));
     let number = |n: u8| format!(r"{}\x{n:02x}", r"\x00".repeat(7));
@@ -256,11 +265,11 @@ fn random_entry(log: &mut Log, rng: &mut StdRng, revision: i64) {
 /// Everything that readers can observe of a state.
 fn answers(view: &View<MemSnapshot>) -> Vec<String> {
     let mut answers = Vec::new();
-    for at in view.compact_revision().max(1)..=view.revision() {
+    for revision in view.compact_revision().max(1)..=view.revision() {
         let all = RangeRequest {
             key: Bytes::from_static(&[0]),
             range_end: Bytes::from_static(&[0]),
-            revision: at,
+            revision,
             ..RangeRequest::default()
         };
         let part = RangeRequest {
@@ -271,7 +280,7 @@ fn answers(view: &View<MemSnapshot>) -> Vec<String> {
         };
         answers.push(format!("{:?}", view.range(&all)));
         answers.push(format!("{:?}", view.range(&part)));
-        answers.push(format!("{:?}", view.hash_kv(at)));
+        answers.push(format!("{:?}", view.hash_kv(revision)));
     }
     let from = view.compact_revision().max(0);
     let history = view.history(mvcc::Revision::start(from), usize::MAX, |_, _| true);
@@ -285,7 +294,7 @@ fn answers(view: &View<MemSnapshot>) -> Vec<String> {
 }
 
 #[test]
-fn a_state_goes_through_the_buckets_and_goes_on_alike() {
+fn imported_state_continues_like_its_source() {
     for seed in 0..40 {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut log = Log::default();
@@ -297,6 +306,7 @@ fn a_state_goes_through_the_buckets_and_goes_on_alike() {
         run(&mut leader, &log);
         run(&mut follower, &log);
         let lessor = follower.lessor();
+
         for round in 0..4 {
             for _ in 0..rng.random_range(0..60) {
                 let revision = leader.published().view.revision();
@@ -312,43 +322,50 @@ fn a_state_goes_through_the_buckets_and_goes_on_alike() {
                 }
             }
             run(&mut leader, &log);
+
             let sent = Buckets::of(&snapshot(&leader));
             let engine = imported(&sent).unwrap();
             let before = follower.published();
             let replaced = follower.replace(Arc::clone(&engine), NOW).unwrap();
             assert!(!replaced.removed_self);
+
             let mut members = crate::Members::clone(&before.members);
             for change in &replaced.members {
                 members.apply(change);
             }
-            let (of, published) = (leader.published(), follower.published());
+
+            let expected = leader.published();
+            let published = follower.published();
             let list = |members: &crate::Members| members.iter().cloned().collect::<Vec<_>>();
-            assert_eq!(list(&members), list(&of.members));
-            assert_eq!(published.members, of.members);
-            assert_eq!(published.alarms, of.alarms);
-            assert_eq!(published.applied, of.applied);
-            assert_eq!(published.cluster_version, of.cluster_version);
+            assert_eq!(list(&members), list(&expected.members));
+            assert_eq!(published.members, expected.members);
+            assert_eq!(published.alarms, expected.alarms);
+            assert_eq!(published.applied, expected.applied);
+            assert_eq!(published.cluster_version, expected.cluster_version);
             assert_eq!(follower.conf_state(), leader.conf_state());
             assert!(Arc::ptr_eq(&lessor, &follower.lessor()));
             assert_eq!(
                 lessor.lock().unwrap().ids(),
                 leader.lessor().lock().unwrap().ids()
             );
+
             // Without the hashes that only the leader has kept.
-            let kept = open(&Arc::new(leader.engine().crash(usize::MAX)));
-            let expected = answers(&kept.published().view);
+            let reopened = open(&Arc::new(leader.engine().crash(usize::MAX)));
+            let expected = answers(&reopened.published().view);
             assert_eq!(answers(&published.view), expected, "seed {seed}");
             assert_eq!(Buckets::of(&snapshot(&follower)), sent);
             if !leader.compaction_pending() {
                 assert_eq!(rows_of(&follower), rows_of(&leader), "seed {seed}");
             }
         }
+
         for _ in 0..30 {
             let revision = leader.published().view.revision();
             random_entry(&mut log, &mut rng, revision);
             let leader_replies = run(&mut leader, &log);
             assert_eq!(run(&mut follower, &log), leader_replies);
         }
+
         finish_compaction(&mut leader);
         finish_compaction(&mut follower);
         assert_eq!(rows_of(&follower), rows_of(&leader), "seed {seed}");
@@ -356,37 +373,38 @@ fn a_state_goes_through_the_buckets_and_goes_on_alike() {
 }
 
 #[test]
-fn an_older_or_damaged_state_replaces_nothing() {
+fn older_or_damaged_state_replaces_nothing() {
     let mut machine = open(&Arc::new(MemEngine::default()));
-    let log = whole_log();
+    let log = sample_log();
     apply(&mut machine, &log.entries[..10]);
     let old = imported(&Buckets::of(&snapshot(&machine))).unwrap();
     run(&mut machine, &log);
-    let whole = Buckets::of(&snapshot(&machine));
+    let complete = Buckets::of(&snapshot(&machine));
     let rows = all_rows(machine.engine());
     let error = machine.replace(old, NOW).err().unwrap().to_string();
     assert!(
         error.contains("ends at entry 10, and this one at"),
         "{error}"
     );
-    let damaged = imported(&whole).unwrap();
+    let damaged = imported(&complete).unwrap();
     let mut batch = mvcc::WriteBatch::default();
     batch.put(Family::Lease, &b"x"[..], &b"\xff"[..]);
     damaged.write(batch).unwrap();
     assert!(machine.replace(damaged, NOW).is_err());
     assert_eq!(all_rows(machine.engine()), rows);
-    let same = machine.replace(imported(&whole).unwrap(), NOW).unwrap();
+    let same = machine.replace(imported(&complete).unwrap(), NOW).unwrap();
     assert!(same.members.is_empty());
 }
 
 #[test]
-fn a_member_learns_from_a_state_that_it_was_removed() {
+fn replaced_state_reports_own_removal() {
     let mut leader = open(&Arc::new(MemEngine::default()));
     let mut log = Log::default();
     for change in members::bootstrap_changes(&[member(1), member(2), member(3)]) {
         log.change(change);
     }
-    let founded = log.entries.clone();
+    let bootstrap = log.entries.clone();
+
     log.change(members::remove(50, 1));
     log.change(members::update(
         51,
@@ -403,11 +421,13 @@ fn a_member_learns_from_a_state_that_it_was_removed() {
         },
     ));
     run(&mut leader, &log);
+
     let mut removed = open(&Arc::new(MemEngine::default()));
-    apply(&mut removed, &founded);
+    apply(&mut removed, &bootstrap);
     let engine = imported(&Buckets::of(&snapshot(&leader))).unwrap();
     let replaced = removed.replace(engine, NOW).unwrap();
     assert!(replaced.removed_self);
+
     let kinds: Vec<String> = replaced
         .members
         .iter()
@@ -422,32 +442,35 @@ fn a_member_learns_from_a_state_that_it_was_removed() {
 }
 
 #[test]
-fn buckets_that_no_etcd_leaves_are_refused_with_advice() {
+fn invalid_buckets_are_refused_with_advice() {
     let mut machine = open(&Arc::new(MemEngine::default()));
-    run(&mut machine, &whole_log());
-    let whole = Buckets::of(&snapshot(&machine));
-    let check = |change: &dyn Fn(&mut Buckets), says: &str| {
-        let mut buckets = whole.clone();
+    run(&mut machine, &sample_log());
+    let complete = Buckets::of(&snapshot(&machine));
+
+    // A change of the buckets, and a part of the error. An empty one means that the import succeeds.
+    let check = |change: &dyn Fn(&mut Buckets), expected: &str| {
+        let mut buckets = complete.clone();
         change(&mut buckets);
         match imported(&buckets) {
-            Ok(_) => assert!(says.is_empty(), "{says}"),
+            Ok(_) => assert!(expected.is_empty(), "{expected}"),
             Err(error) => {
                 let text = error.to_string();
-                assert!(!says.is_empty() && text.contains(says), "{text}");
+                assert!(!expected.is_empty() && text.contains(expected), "{text}");
             }
         }
     };
     let set = |bucket: &'static str, key: &'static [u8], value: &'static [u8]| {
         move |buckets: &mut Buckets| buckets.set(bucket, key, value)
     };
-    let with = |name: &'static str, rows: Vec<Row>| {
+    let add_bucket = |name: &'static str, rows: Vec<Row>| {
         move |buckets: &mut Buckets| buckets.buckets.push((name.to_owned(), rows.clone()))
     };
+
     let row = (Bytes::from("a"), Bytes::from("b"));
     check(&|_| {}, "");
-    check(&with("test", vec![row.clone()]), "");
-    check(&with("later", vec![]), "");
-    check(&with("later", vec![row]), "bucket \"later\" has rows");
+    check(&add_bucket("test", vec![row.clone()]), "");
+    check(&add_bucket("later", vec![]), "");
+    check(&add_bucket("later", vec![row]), "bucket \"later\" has rows");
     check(&set("meta", b"a new row", b"1"), "");
     check(&set("auth", b"authEnabled", b"\x01"), "");
     check(&set("auth", b"authRevision", b"\x01"), "no 8 bytes");
@@ -494,12 +517,12 @@ fn buckets_that_no_etcd_leaves_are_refused_with_advice() {
 
 /// As etcd 3.7.3 writes it, and the Go program in its place reads it.
 #[test]
-fn members_stand_in_the_store_of_version_2() {
+fn v2_store_lists_members() {
     let mut machine = open(&Arc::new(MemEngine::default()));
-    run(&mut machine, &whole_log());
+    run(&mut machine, &sample_log());
     let text = v2_store(&machine.published());
     let store: serde_json::Value = serde_json::from_slice(&text).unwrap();
-    let of = |path: &str| {
+    let node_at = |path: &str| {
         let mut node = &store["Root"];
         for part in path.split('/').skip(1) {
             node = &node["Children"][part];
@@ -508,20 +531,21 @@ fn members_stand_in_the_store_of_version_2() {
         assert_eq!(node["ExpireTime"], "0001-01-01T00:00:00Z");
         node
     };
+
     assert_eq!(
-        of("/0/members/1/raftAttributes")["Value"],
+        node_at("/0/members/1/raftAttributes")["Value"],
         r#"{"peerURLs":["http://10.0.0.1:2380"]}"#
     );
     assert_eq!(
-        of("/0/members/1/attributes")["Value"],
+        node_at("/0/members/1/attributes")["Value"],
         r#"{"name":"one","clientURLs":["http://c"]}"#
     );
-    let files = of("/0/members/3")["Children"].as_object().unwrap();
+    let files = node_at("/0/members/3")["Children"].as_object().unwrap();
     assert_eq!(files.len(), 1, "it has not started");
-    assert!(of("/0/removed_members/2")["Children"].is_null());
-    assert_eq!(of("/0/version")["Value"], "3.7.0");
+    assert!(node_at("/0/removed_members/2")["Children"].is_null());
+    assert_eq!(node_at("/0/version")["Value"], "3.7.0");
     assert_eq!(store["CurrentIndex"], 5);
-    assert_eq!(of("/0/version")["CreatedIndex"], 5);
+    assert_eq!(node_at("/0/version")["CreatedIndex"], 5);
     let events = &store["WatcherHub"]["EventHistory"]["Queue"];
     assert_eq!(events["Events"].as_array().unwrap().len(), 1000);
 }

@@ -33,7 +33,7 @@ fn txn(ops: impl IntoIterator<Item = Request>) -> InternalRaftRequest {
 }
 
 #[test]
-fn the_response_of_a_request_never_affects_its_changes() {
+fn response_limit_never_affects_changes() {
     let put = |key: &'static str| {
         Request::RequestPut(PutRequest {
             key: key.into(),
@@ -76,7 +76,7 @@ fn the_response_of_a_request_never_affects_its_changes() {
 }
 
 #[test]
-fn a_batch_ends_early_when_short_entries_copy_long_values() {
+fn batch_ends_early_after_copying_long_values() {
     let mut log = filled();
     for _ in 0..40 {
         log.request(txn([Request::RequestPut(PutRequest {
@@ -87,7 +87,8 @@ fn a_batch_ends_early_when_short_entries_copy_long_values() {
     }
 
     let mut machine = open(&Arc::new(MemEngine::default()));
-    let (mut rest, mut replies) = (&log.entries[..], Vec::new());
+    let mut rest = &log.entries[..];
+    let mut replies = Vec::new();
     while !rest.is_empty() {
         let outcome = machine.apply(rest, NOW, &|_| true).unwrap();
         assert!(outcome.changes.event_bytes(false) < 18 * VALUE);

@@ -18,7 +18,7 @@ use super::{
 use crate::journal::{redact_login, without_members};
 
 /// What a cluster with other members must have of the same state. Members are its own.
-fn kept(machine: &Machine<MemEngine>) -> Buckets {
+fn without_membership(machine: &Machine<MemEngine>) -> Buckets {
     let mut buckets = Buckets::of(&snapshot(machine));
     for (name, rows) in &mut buckets.buckets {
         match &name[..] {
@@ -32,21 +32,21 @@ fn kept(machine: &Machine<MemEngine>) -> Buckets {
 
 /// The IDs and granted TTLs of all leases.
 fn leases(machine: &Machine<MemEngine>) -> Vec<(i64, i64)> {
-    let lessor = machine.lessor();
-    let lessor = lessor.lock().unwrap();
+    let shared = machine.lessor();
+    let lessor = shared.lock().unwrap();
     let mut ids = lessor.ids();
     ids.sort_unstable();
     let granted = |id| lessor.time_to_live(id, NOW).unwrap().granted;
     ids.into_iter().map(|id| (id, granted(id))).collect()
 }
 
-fn text(begin: &str, n: u8) -> String {
+fn name_of(begin: &str, n: u8) -> String {
     format!("{begin}{}", n % 6)
 }
 
-/// One of all requests that there are, by four random numbers.
+/// A request of any kind, from four random numbers.
 fn request([kind, a, b, c]: [u8; 4]) -> InternalRaftRequest {
-    let key = |n| Bytes::from(text("k", n));
+    let key = |n| Bytes::from(name_of("k", n));
     let put = || PutRequest {
         key: key(a),
         value: vec![b; usize::from(c)].into(),
@@ -59,6 +59,7 @@ fn request([kind, a, b, c]: [u8; 4]) -> InternalRaftRequest {
         ..DeleteRangeRequest::default()
     };
     let lease = i64::from(a % 3) + 1;
+
     let mut r = InternalRaftRequest::default();
     match kind % 24 {
         0..=5 => r.put = Some(put()),
@@ -105,48 +106,59 @@ fn request([kind, a, b, c]: [u8; 4]) -> InternalRaftRequest {
                 alarm: AlarmType::Nospace as i32,
             });
         }
+        kind @ 15..=22 => return auth_request(kind, [a, b, c]),
+        _ => {
+            r.cluster_member_attr_set = Some(ClusterMemberAttrSetRequest {
+                member_id: u64::from(a % 2) + 1,
+                member_attributes: Some(Attributes {
+                    name: name_of("m", b),
+                    client_urls: Vec::new(),
+                }),
+            });
+        }
+    }
+    r
+}
+
+/// A request about users and roles, for a `kind` from 15 to 22.
+fn auth_request(kind: u8, [a, b, c]: [u8; 3]) -> InternalRaftRequest {
+    let user = name_of("u", a);
+    let role = name_of("r", a);
+    let mut r = InternalRaftRequest::default();
+    match kind {
         15 => {
             r.auth_user_add = Some(AuthUserAddRequest {
-                name: text("u", a),
+                name: user,
                 hashed_password: "YW5u".to_owned(),
                 ..AuthUserAddRequest::default()
             });
         }
-        16 => r.auth_user_delete = Some(AuthUserDeleteRequest { name: text("u", a) }),
-        17 => r.auth_role_add = Some(AuthRoleAddRequest { name: text("r", a) }),
-        18 => r.auth_role_delete = Some(AuthRoleDeleteRequest { role: text("r", a) }),
+        16 => r.auth_user_delete = Some(AuthUserDeleteRequest { name: user }),
+        17 => r.auth_role_add = Some(AuthRoleAddRequest { name: role }),
+        18 => r.auth_role_delete = Some(AuthRoleDeleteRequest { role }),
         19 => {
             r.auth_role_grant_permission = Some(AuthRoleGrantPermissionRequest {
-                name: text("r", a),
+                name: role,
                 perm: Some(Permission {
                     perm_type: Type::Readwrite as i32,
-                    key: key(b),
-                    range_end: key(c),
+                    key: name_of("k", b).into(),
+                    range_end: name_of("k", c).into(),
                 }),
             });
         }
         20 => {
             r.auth_user_grant_role = Some(AuthUserGrantRoleRequest {
-                user: text("u", a),
-                role: text("r", b),
+                user,
+                role: name_of("r", b),
             });
         }
         21 if a % 2 == 0 => r.auth_enable = Some(AuthEnableRequest {}),
         21 => r.auth_disable = Some(AuthDisableRequest {}),
-        22 => {
-            r.authenticate = Some(InternalAuthenticateRequest {
-                name: text("u", a),
-                password: String::new(),
-                simple_token: text("letters", b),
-            });
-        }
         _ => {
-            r.cluster_member_attr_set = Some(ClusterMemberAttrSetRequest {
-                member_id: u64::from(a % 2) + 1,
-                member_attributes: Some(Attributes {
-                    name: text("m", b),
-                    client_urls: Vec::new(),
-                }),
+            r.authenticate = Some(InternalAuthenticateRequest {
+                name: user,
+                password: String::new(),
+                simple_token: name_of("letters", b),
             });
         }
     }
@@ -157,8 +169,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn a_replay_to_any_entry_is_the_state_of_then(
-        requests in prop::collection::vec(any::<[u8; 4]>(), 1..80), at in any::<prop::sample::Index>(),
+    fn replay_to_any_entry_equals_live_state(
+        requests in prop::collection::vec(any::<[u8; 4]>(), 1..80), start in any::<prop::sample::Index>(),
     ) {
         let mut live = open(&Arc::new(MemEngine::default()));
         let mut log = Log::default();
@@ -182,10 +194,11 @@ proptest! {
             ..InternalRaftRequest::default()
         });
         run(&mut live, &log);
+
         // The state after each entry.
-        let mut states = vec![(kept(&live), leases(&live))];
+        let mut states = vec![(without_membership(&live), leases(&live))];
         let mut bases = vec![Buckets::of(&snapshot(&live))];
-        let founded = log.entries.len();
+        let setup_entries = log.entries.len();
         for (n, numbers) in requests.into_iter().enumerate() {
             let auth = &live.published().auth;
             let header = RequestHeader {
@@ -199,8 +212,8 @@ proptest! {
             };
             match numbers {
                 [255, id, ..] => {
-                    let joins = Member { is_learner: true, ..member(u64::from(id % 3) + 2) };
-                    log.change(members::add(header.id, &joins));
+                    let learner = Member { is_learner: true, ..member(u64::from(id % 3) + 2) };
+                    log.change(members::add(header.id, &learner));
                 }
                 [254, id, ..] => {
                     log.change(members::remove(header.id, u64::from(id % 3) + 2));
@@ -212,18 +225,19 @@ proptest! {
             }
             run(&mut live, &log);
             finish_compaction(&mut live);
-            states.push((kept(&live), leases(&live)));
+            states.push((without_membership(&live), leases(&live)));
             bases.push(Buckets::of(&snapshot(&live)));
         }
-        let base = at.index(bases.len());
+
+        let base = start.index(bases.len());
         let mut replayed = open(&imported(&bases[base]).unwrap());
         for (n, state) in states.iter().enumerate().skip(base) {
             if n > base {
-                let entry = without_members(redact_login(log.entries[founded + n - 1].clone()));
+                let entry = without_members(redact_login(log.entries[setup_entries + n - 1].clone()));
                 apply(&mut replayed, &[entry]);
                 finish_compaction(&mut replayed);
             }
-            prop_assert_eq!(&(kept(&replayed), leases(&replayed)), state, "entry {} from {}", n, base);
+            prop_assert_eq!(&(without_membership(&replayed), leases(&replayed)), state, "entry {} from {}", n, base);
         }
     }
 }

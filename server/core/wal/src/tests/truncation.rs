@@ -29,10 +29,10 @@ fn segments<V: Vfs>(vfs: &V) -> Vec<String> {
 }
 
 /// A log of the entries 1 to `count` of term 1, all synced; a commit index is known of each.
-fn filled(vfs: &Arc<MemVfs>, dice: &mut Dice, count: u64) -> (Wal<MemVfs>, Vec<Entry>) {
+fn filled(vfs: &Arc<MemVfs>, rng: &mut Rng, count: u64) -> (Wal<MemVfs>, Vec<Entry>) {
     let mut wal = create(vfs, Path::new(DIR), SMALL);
-    let size = |dice: &mut Dice| dice.below(1500) as usize;
-    let entries: Vec<_> = (1..=count).map(|i| entry(i, 1, size(dice))).collect();
+    let size = |rng: &mut Rng| rng.below(1500) as usize;
+    let entries: Vec<_> = (1..=count).map(|i| entry(i, 1, size(rng))).collect();
     for entry in &entries {
         let commit = entry.index.unwrap_or_default() / 2;
         let entries = std::slice::from_ref(entry);
@@ -42,27 +42,28 @@ fn filled(vfs: &Arc<MemVfs>, dice: &mut Dice, count: u64) -> (Wal<MemVfs>, Vec<E
 }
 
 /// What is there after the process died: after a power cut, or without one.
-fn after(vfs: &Arc<MemVfs>, dice: &mut Dice) -> Arc<MemVfs> {
-    if dice.below(4) == 0 {
+fn after_process_death(vfs: &Arc<MemVfs>, rng: &mut Rng) -> Arc<MemVfs> {
+    if rng.below(4) == 0 {
         vfs.fail_after(u64::MAX);
         return Arc::clone(vfs);
     }
-    Arc::new(vfs.crash(dice.roll()))
+    Arc::new(vfs.crash(rng.next_u64()))
 }
 
 /// The state is durable up to 30 when the process dies at any step of a truncation up to there. The
 /// log that is left continues the state, without a gap, up to all that was synced; and so it does
 /// after a second death.
 #[test]
-fn a_cut_at_any_step_of_a_truncation_leaves_a_log_that_continues_the_state() {
-    let (mut fewer, mut steps) = (BTreeSet::new(), 0);
+fn power_cut_during_truncation_leaves_no_gap() {
+    let mut deleted_counts = BTreeSet::new();
+    let mut steps = 0;
     for seed in 0..60 {
         for calls in 0.. {
-            let mut dice = Dice(seed << 32 | calls);
+            let mut rng = Rng(seed << 32 | calls);
             let vfs = Arc::new(MemVfs::new());
-            let (mut wal, mut written) = filled(&vfs, &mut dice, 40);
+            let (mut wal, mut written) = filled(&vfs, &mut rng, 40);
             wal.save_snapshot_mark(mark(8, 1), members(&[1])).unwrap();
-            let unsynced = entry(41, 1, dice.below(1500) as usize);
+            let unsynced = entry(41, 1, rng.below(1500) as usize);
             wal.append(std::slice::from_ref(&unsynced), None, false)
                 .unwrap();
             written.push(unsynced);
@@ -73,7 +74,7 @@ fn a_cut_at_any_step_of_a_truncation_leaves_a_log_that_continues_the_state() {
             let done = saved.is_ok() && wal.release(30).is_ok();
             drop(wal);
 
-            let vfs = after(&vfs, &mut dice);
+            let vfs = after_process_death(&vfs, &mut rng);
             let (mut wal, recovered) = open_at(&vfs, 30).unwrap_or_else(|error| {
                 panic!("seed {seed}, {calls} calls: {error}");
             });
@@ -82,11 +83,11 @@ fn a_cut_at_any_step_of_a_truncation_leaves_a_log_that_continues_the_state() {
             let last = wal.last_index();
             assert!(last >= 40, "{last}");
             assert_eq!(recovered.entries, written[start as usize..last as usize]);
-            fewer.insert(all - segments(&*vfs).len());
+            deleted_counts.insert(all - segments(&*vfs).len());
             // A second run on what the first one left, which may not have been synced.
             wal.append(&[entry(last + 1, 2, 100)], None, true).unwrap();
             drop(wal);
-            let vfs = Arc::new(vfs.crash(dice.roll()));
+            let vfs = Arc::new(vfs.crash(rng.next_u64()));
             let (wal, again) = open_at(&vfs, 30).unwrap();
             assert_eq!(wal.last_index(), last + 1);
             assert_eq!(again.start, recovered.start);
@@ -97,29 +98,33 @@ fn a_cut_at_any_step_of_a_truncation_leaves_a_log_that_continues_the_state() {
         }
     }
     assert!(steps > 60 * 5, "{steps}");
-    assert!(fewer.len() > 4 && fewer.contains(&0), "{fewer:?}");
+    assert!(
+        deleted_counts.len() > 4 && deleted_counts.contains(&0),
+        "{deleted_counts:?}"
+    );
 }
 
 /// A snapshot replaces a log that ends below it, or one that holds another history at its index.
 #[test]
-fn a_cut_at_any_step_of_a_new_beginning_leaves_the_old_log_or_the_new_one() {
-    let (mut old, mut new) = (0, 0);
+fn power_cut_during_restart_leaves_either_log() {
+    let mut old = 0;
+    let mut new = 0;
     for seed in 0..60 {
         let snapshot = match seed % 2 {
             0 => mark(200, 7),
             _ => mark(33, 7),
         };
         for calls in 0.. {
-            let mut dice = Dice(seed << 32 | calls);
+            let mut rng = Rng(seed << 32 | calls);
             let vfs = Arc::new(MemVfs::new());
-            let (mut wal, written) = filled(&vfs, &mut dice, 40);
+            let (mut wal, written) = filled(&vfs, &mut rng, 40);
             vfs.fail_after(calls);
             // The commit index is the snapshot's, also when raft knows more.
-            let begun = wal.restart_at(snapshot, members(&[4, 5]), &state(8, 999));
-            let done = begun.is_ok() && wal.release(snapshot.index).is_ok();
+            let restarted = wal.restart_at(snapshot, members(&[4, 5]), &state(8, 999));
+            let done = restarted.is_ok() && wal.release(snapshot.index).is_ok();
             drop(wal);
 
-            let vfs = after(&vfs, &mut dice);
+            let vfs = after_process_death(&vfs, &mut rng);
             let (mut wal, recovered) = open_at(&vfs, END).unwrap_or_else(|error| {
                 panic!("seed {seed}, {calls} calls: {error}");
             });
@@ -133,20 +138,20 @@ fn a_cut_at_any_step_of_a_new_beginning_leaves_the_old_log_or_the_new_one() {
                 7
             } else {
                 old += 1;
-                assert!(begun.is_err());
+                assert!(restarted.is_err());
                 assert_eq!(recovered.start, Start::default());
                 assert_eq!(recovered.continues, 0);
                 assert_eq!(recovered.entries, written);
                 1
             };
-            // The next life, on a name that may not be durable yet.
+            // The next run, on a name that may not be durable yet.
             let next = wal.last_index() + 1;
             wal.append(&[entry(next, term, 900)], None, true).unwrap();
-            if dice.below(2) == 0 {
+            if rng.below(2) == 0 {
                 wal.release(snapshot.index).unwrap();
             }
             drop(wal);
-            let vfs = Arc::new(vfs.crash(dice.roll()));
+            let vfs = Arc::new(vfs.crash(rng.next_u64()));
             if term == 7 {
                 let refused = open_at(&vfs, snapshot.index - 1).err().unwrap().to_string();
                 assert!(
@@ -170,43 +175,49 @@ fn a_cut_at_any_step_of_a_new_beginning_leaves_the_old_log_or_the_new_one() {
     assert!(old > 100 && new > 100, "{old} old, {new} new");
 }
 
-/// Lives with everything that a member does to its log, each ended by a power cut.
+/// Runs with everything that a member does to its log, each ended by a power cut.
 #[test]
-fn whatever_was_done_a_cut_loses_nothing_that_was_synced() {
-    let (mut dropped, mut begun) = (0, 0);
+fn random_operations_survive_power_cuts() {
+    let mut dropped = 0;
+    let mut restarts = 0;
     for seed in 0..300 {
-        let mut dice = Dice(seed);
+        let mut rng = Rng(seed);
         let mut vfs = Arc::new(MemVfs::new());
         let mut wal = create(&vfs, Path::new(DIR), SMALL);
         // All entries since the last restart at `base`.
-        let (mut base, mut written, mut synced) = (0, Vec::<Entry>::new(), 0);
-        let (mut term, mut applied, mut newest) = (1, 0, SnapshotMark::default());
+        let mut base = 0;
+        let mut written = Vec::<Entry>::new();
+        let mut synced = 0;
+        let mut term = 1;
+        let mut applied = 0;
+        let mut newest = SnapshotMark::default();
+
         for _ in 0..5 {
-            for _ in 0..dice.below(30) {
+            for _ in 0..rng.below(30) {
                 let last = base + written.len() as u64;
-                match dice.below(12) {
+                match rng.below(12) {
                     0 if applied > newest.index => {
-                        let index = newest.index + 1 + dice.below(applied - newest.index);
+                        let index = newest.index + 1 + rng.below(applied - newest.index);
                         let entry = &written[(index - base) as usize - 1];
                         newest = mark(index, entry.term.unwrap());
                         wal.save_snapshot_mark(newest, members(&[seed])).unwrap();
                         synced = last;
                     }
-                    1 => dropped += wal.release(dice.below(applied + 2)).unwrap().segments,
-                    2 if dice.below(4) == 0 => {
+                    1 => dropped += wal.release(rng.below(applied + 2)).unwrap().segments,
+                    2 if rng.below(4) == 0 => {
                         term += 1;
-                        let index = synced.max(applied) + 1 + dice.below(50);
+                        let index = synced.max(applied) + 1 + rng.below(50);
                         newest = mark(index, term);
                         wal.restart_at(newest, members(&[seed]), &state(term, index))
                             .unwrap();
                         (base, applied, synced) = (index, index, index);
                         written.clear();
-                        begun += 1;
+                        restarts += 1;
                     }
                     // A new leader replaces what is not committed.
                     3 if last > applied => {
                         term += 1;
-                        let index = applied + 1 + dice.below(last - applied);
+                        let index = applied + 1 + rng.below(last - applied);
                         written.truncate((index - base) as usize - 1);
                         let new = entry(index, term, 700);
                         written.push(new.clone());
@@ -215,49 +226,58 @@ fn whatever_was_done_a_cut_loses_nothing_that_was_synced() {
                         synced = index;
                     }
                     _ => {
-                        let size = dice.below(1500) as usize;
+                        let size = rng.below(1500) as usize;
                         let new = entry(last + 1, term, size);
                         written.push(new.clone());
-                        let sync = dice.below(3) > 0;
+                        let sync = rng.below(3) > 0;
                         wal.append(&[new], Some(&state(term, applied)), sync)
                             .unwrap();
                         if sync {
                             synced = last + 1;
-                            applied += dice.below(synced - applied + 1);
+                            applied += rng.below(synced - applied + 1);
                         }
                     }
                 }
             }
+
             drop(wal);
-            vfs = Arc::new(vfs.crash(dice.roll()));
+            vfs = Arc::new(vfs.crash(rng.next_u64()));
             let (again, recovered) =
                 open_at(&vfs, applied).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
             wal = again;
             assert_eq!(recovered.start.mark, newest, "seed {seed}");
-            let left = wal.last_index();
-            assert!(left >= synced, "seed {seed}: {left} of {synced}");
+            let last_index = wal.last_index();
+            assert!(
+                last_index >= synced,
+                "seed {seed}: {last_index} of {synced}"
+            );
             let from = (newest.index - base) as usize;
-            assert_eq!(recovered.entries, written[from..(left - base) as usize]);
+            assert_eq!(
+                recovered.entries,
+                written[from..(last_index - base) as usize]
+            );
+
             let read = wal
                 .reader()
-                .read(newest.index + 1, left + 1, usize::MAX)
+                .read(newest.index + 1, last_index + 1, usize::MAX)
                 .unwrap();
             assert_eq!(read, recovered.entries);
-            written.truncate((left - base) as usize);
-            synced = left;
+            written.truncate((last_index - base) as usize);
+            synced = last_index;
         }
     }
+
     assert!(
-        dropped > 300 && begun > 50,
-        "{dropped} dropped, {begun} begun"
+        dropped > 300 && restarts > 50,
+        "{dropped} dropped, {restarts} begun"
     );
 }
 
 /// The engine may have lost what it had not flushed; truncation went only as far as it had.
 #[test]
-fn a_state_behind_the_newest_record_finds_an_older_one() {
+fn older_state_opens_at_older_snapshot_record() {
     let vfs = Arc::new(MemVfs::new());
-    let (mut wal, written) = filled(&vfs, &mut Dice(5), 60);
+    let (mut wal, written) = filled(&vfs, &mut Rng(5), 60);
     wal.save_snapshot_mark(mark(20, 1), members(&[1])).unwrap();
     wal.save_snapshot_mark(mark(40, 1), members(&[2])).unwrap();
     wal.release(20).unwrap();
@@ -307,7 +327,7 @@ fn a_state_behind_the_newest_record_finds_an_older_one() {
 }
 
 #[test]
-fn only_what_no_start_needs_is_dropped_and_nothing_else_stays() {
+fn release_drops_exactly_the_unneeded_segments() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
     let vfs = Arc::new(OsVfs::without_sync());
@@ -344,7 +364,8 @@ fn only_what_no_start_needs_is_dropped_and_nothing_else_stays() {
     assert!(within > 90 && within < 110, "{within}");
 
     wal.save_snapshot_mark(mark(150, 1), members(&[1])).unwrap();
-    let (before, on_disk) = (wal.retained_bytes(), closed(&all));
+    let before = wal.retained_bytes();
+    let on_disk = closed(&all);
     let first = wal.release(150).unwrap();
     assert_eq!((first.segments, first.more), (RELEASE_AT_ONCE, true));
     assert_eq!(wal.retained_bytes(), before - first.bytes);
@@ -385,52 +406,66 @@ fn only_what_no_start_needs_is_dropped_and_nothing_else_stays() {
     while wal.release(900).unwrap().more {}
     wal.append(&[entry(901, 3, 5000)], None, false).unwrap();
     wal.append(&[entry(902, 3, 100)], None, false).unwrap();
-    let left = names();
-    assert_eq!(left.len(), 2, "{left:?}");
-    assert!(left[0].ends_with(&format!("{:016x}.wal", 900)), "{left:?}");
-    assert!(left[1].ends_with(&format!("{:016x}.wal", 902)), "{left:?}");
+    let remaining = names();
+    assert_eq!(remaining.len(), 2, "{remaining:?}");
+    assert!(
+        remaining[0].ends_with(&format!("{:016x}.wal", 900)),
+        "{remaining:?}"
+    );
+    assert!(
+        remaining[1].ends_with(&format!("{:016x}.wal", 902)),
+        "{remaining:?}"
+    );
     for (index, term) in [(900, 3), (900, 4), (899, 1), (902, 3)] {
         let again = wal.restart_at(mark(index, term), members(&[2]), &state(4, index));
         assert!(matches!(again, Err(Error::Refused(_))), "{index}");
     }
     drop((wal, reader));
-    assert!(size(&left[0]) < 6000, "a closed segment keeps its zeros");
+    assert!(
+        size(&remaining[0]) < 6000,
+        "a closed segment keeps its zeros"
+    );
     let others = vfs.list(&dir).unwrap().len() - 2;
     assert!(others <= 3, "{others} files beside the segments");
 }
 
 /// Readers of other threads get whole entries or, once they are dropped, none.
 #[test]
-fn readers_are_safe_while_segments_go() {
+fn readers_are_safe_during_release() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
     let vfs = Arc::new(OsVfs::without_sync());
     let mut wal = create(&vfs, &dir, SMALL);
     wal.append(&[entry(1, 1, 300)], None, false).unwrap();
+
     // The newest entry; 0 in the end.
     let newest = Arc::new(AtomicU64::new(1));
     let threads: Vec<_> = (0..2)
         .map(|seed| {
-            let (reader, newest) = (wal.reader(), Arc::clone(&newest));
+            let reader = wal.reader();
+            let newest = Arc::clone(&newest);
             thread::spawn(move || {
-                let (mut dice, mut read, mut gone) = (Dice(seed), 0, 0);
+                let mut rng = Rng(seed);
+                let mut read = 0;
+                let mut empty_reads = 0;
                 loop {
                     let last = newest.load(Ordering::SeqCst);
                     if last == 0 {
                         break;
                     }
-                    let from = last.saturating_sub(dice.below(120)).max(1);
+                    let from = last.saturating_sub(rng.below(120)).max(1);
                     let found = reader.read(from, last + 1, usize::MAX).unwrap();
-                    gone += usize::from(found.is_empty());
+                    empty_reads += usize::from(found.is_empty());
                     for (found, index) in found.iter().zip(from..) {
                         assert_eq!(found, &entry(index, 1, 300));
                     }
                     read += found.len();
                 }
-                (read, gone)
+                (read, empty_reads)
             })
         })
         .collect();
+
     for index in 2..=3000 {
         wal.append(&[entry(index, 1, 300)], None, false).unwrap();
         newest.store(index, Ordering::SeqCst);
@@ -440,24 +475,28 @@ fn readers_are_safe_while_segments_go() {
             while wal.release(index.saturating_sub(40)).unwrap().more {}
         }
     }
+
     newest.store(0, Ordering::SeqCst);
     for thread in threads {
-        let (read, gone) = thread.join().unwrap();
-        assert!(read > 0, "{read} entries read, {gone} times none");
+        let (read, empty_reads) = thread.join().unwrap();
+        assert!(read > 0, "{read} entries read, {empty_reads} times none");
     }
     assert!(wal.first_index() > 2900);
 }
 
-/// What an etcd writes, record by record, beside what Cairn itself would.
-enum Rec {
+/// A record of a hand-written log, also in orders that only etcd writes.
+enum TestRecord {
+    /// Their indexes and their term.
     Entries(std::ops::RangeInclusive<u64>, u64),
+    /// A hard state with this commit index.
     Commit(u64),
+    /// A snapshot record: index and term.
     Mark(u64, u64),
 }
-use Rec::{Commit, Entries, Mark};
+use TestRecord::{Commit, Entries, Mark};
 
 /// One segment with these records.
-fn written(index: u64, records: &[Rec]) -> Arc<MemVfs> {
+fn write_segment(index: u64, records: &[TestRecord]) -> Arc<MemVfs> {
     let vfs = Arc::new(MemVfs::new());
     let mut bytes = Vec::new();
     let mut chain = frame::encode(&mut bytes, 0, frame::CRC, None);
@@ -471,6 +510,7 @@ fn written(index: u64, records: &[Rec]) -> Arc<MemVfs> {
         };
         owner.encode_to_vec()
     });
+
     for record in records {
         match record {
             Entries(range, term) => {
@@ -489,6 +529,7 @@ fn written(index: u64, records: &[Rec]) -> Arc<MemVfs> {
             }),
         }
     }
+
     vfs.create_dir(Path::new(DIR)).unwrap();
     let name = crate::segment::Name { seq: 0, index };
     let file = vfs.create(&name.path(Path::new(DIR))).unwrap();
@@ -496,7 +537,7 @@ fn written(index: u64, records: &[Rec]) -> Arc<MemVfs> {
     vfs
 }
 
-/// Start, first term behind it, and last index, or the error.
+/// The index of the snapshot record that the log starts at, the term of the next entry, and the last index.
 fn opened(vfs: &Arc<MemVfs>, at_most: u64) -> Result<(u64, Option<u64>, u64), String> {
     let (wal, recovered) = open_at(vfs, at_most).map_err(|error| error.to_string())?;
     let start = recovered.start.mark.index;
@@ -507,7 +548,7 @@ fn opened(vfs: &Arc<MemVfs>, at_most: u64) -> Result<(u64, Option<u64>, u64), St
 }
 
 #[test]
-fn snapshot_records_are_read_as_etcd_means_them() {
+fn snapshot_records_count_only_when_committed() {
     // A record above the commit index counts for nothing: the crash came before the state.
     let log = [
         Mark(0, 0),
@@ -517,12 +558,12 @@ fn snapshot_records_are_read_as_etcd_means_them() {
         Mark(45, 1),
         Mark(200, 5),
     ];
-    let vfs = written(0, &log);
+    let vfs = write_segment(0, &log);
     assert_eq!(opened(&vfs, END), Ok((30, Some(1), 50)));
     assert_eq!(opened(&vfs, 29), Ok((0, Some(1), 50)));
     let (mut wal, recovered) = open_at(&vfs, END).unwrap();
     assert_eq!(recovered.marks, [mark(30, 1)]);
-    // Life goes on as if it were not there, until the log itself gets to it.
+    // The log continues as if it were not there, until the log itself gets to it.
     let more: Vec<_> = (51..=250).map(|index| entry(index, 5, 20)).collect();
     wal.append(&more, Some(&state(5, 199)), true).unwrap();
     drop(wal);
@@ -535,7 +576,7 @@ fn snapshot_records_are_read_as_etcd_means_them() {
     // A snapshot that was received: record, then entries and state.
     let mut log = vec![Mark(0, 0), Entries(1..=50, 1), Commit(40), Mark(200, 5)];
     log.extend([Entries(201..=210, 5), Commit(200)]);
-    let received = written(0, &log);
+    let received = write_segment(0, &log);
     assert_eq!(opened(&received, END), Ok((200, Some(5), 210)));
     let refused = opened(&received, 199).unwrap_err();
     assert!(
@@ -545,9 +586,12 @@ fn snapshot_records_are_read_as_etcd_means_them() {
 }
 
 #[test]
-fn a_received_snapshot_ends_the_history_before_it() {
+fn received_snapshot_ends_earlier_history() {
     let before = || vec![Mark(0, 0), Entries(1..=250, 1), Commit(40), Mark(40, 1)];
-    let log = |rest: Vec<Rec>| written(0, &before().into_iter().chain(rest).collect::<Vec<_>>());
+    let log = |rest: Vec<TestRecord>| {
+        write_segment(0, &before().into_iter().chain(rest).collect::<Vec<_>>())
+    };
+
     // Entries up to 250 are those of a leader that lost.
     let vfs = log(vec![Mark(200, 5), Commit(200)]);
     assert_eq!(opened(&vfs, END), Ok((200, None, 200)));
@@ -559,6 +603,7 @@ fn a_received_snapshot_ends_the_history_before_it() {
     assert!(refused.contains("begins with entry 201"), "{refused}");
     let vfs = log(vec![Mark(200, 5), Commit(200), Entries(201..=203, 6)]);
     assert_eq!(opened(&vfs, END), Ok((200, Some(6), 203)));
+
     // etcd writes entries behind it before the state that commits it.
     let vfs = log(vec![
         Mark(200, 5),
@@ -569,14 +614,16 @@ fn a_received_snapshot_ends_the_history_before_it() {
     assert_eq!(opened(&vfs, END), Ok((200, Some(6), 205)));
     let vfs = log(vec![Mark(250, 5), Entries(251..=253, 6), Commit(250)]);
     assert_eq!(opened(&vfs, END), Ok((250, Some(6), 253)));
-    for at in [200, 250, 300] {
-        let log = log(vec![Mark(at, 5), Entries(at + 1..=at + 1, 6)]);
+
+    for index in [200, 250, 300] {
+        let log = log(vec![Mark(index, 5), Entries(index + 1..=index + 1, 6)]);
         let refused = opened(&log, END).unwrap_err();
         assert!(
             refused.contains("the state that commits it is missing"),
             "{refused}"
         );
     }
+
     // It was never followed: the log went on from before it.
     let vfs = log(vec![
         Mark(200, 5),
@@ -586,6 +633,7 @@ fn a_received_snapshot_ends_the_history_before_it() {
         Commit(210),
     ]);
     assert_eq!(opened(&vfs, END), Ok((210, None, 210)));
+
     // One that is not committed leaves them, as does one of their own.
     assert_eq!(
         opened(&log(vec![Mark(200, 5)]), END),
@@ -595,6 +643,7 @@ fn a_received_snapshot_ends_the_history_before_it() {
         opened(&log(vec![Mark(200, 1), Commit(220)]), END),
         Ok((200, Some(1), 250))
     );
+
     // Beyond the end, with the state first, as etcd 3.4 wrote them.
     let vfs = log(vec![Entries(301..=303, 5), Commit(301), Mark(300, 5)]);
     assert_eq!(opened(&vfs, END), Ok((300, Some(5), 303)));
@@ -603,20 +652,21 @@ fn a_received_snapshot_ends_the_history_before_it() {
 }
 
 #[test]
-fn a_log_without_its_beginning_is_opened_from_a_record_or_refused() {
+fn truncated_log_needs_a_snapshot_record() {
     let log = [
         Commit(120),
         Entries(100..=120, 2),
         Mark(110, 2),
         Entries(121..=130, 2),
     ];
-    let vfs = written(100, &log);
+    let vfs = write_segment(100, &log);
     assert_eq!(opened(&vfs, 110), Ok((110, Some(2), 130)));
     assert_eq!(opened(&vfs, END), Ok((110, Some(2), 130)));
     for at_most in [0, 99, 109] {
         let refused = opened(&vfs, at_most).unwrap_err();
         assert!(refused.contains("begins with entry 100"), "{refused}");
     }
+
     // A gap after the newest record is an error. A gap before the record that the log starts at is not.
     let log = [
         Commit(120),
@@ -624,21 +674,24 @@ fn a_log_without_its_beginning_is_opened_from_a_record_or_refused() {
         Mark(110, 2),
         Entries(122..=130, 2),
     ];
-    let refused = opened(&written(100, &log), END).unwrap_err();
+    let refused = opened(&write_segment(100, &log), END).unwrap_err();
     assert!(refused.contains("entry 122 follows entry 120"), "{refused}");
+
     let log = [
         Entries(1..=9, 1),
         Entries(12..=30, 1),
         Commit(20),
         Mark(15, 1),
     ];
-    assert_eq!(opened(&written(0, &log), END), Ok((15, Some(1), 30)));
+    assert_eq!(opened(&write_segment(0, &log), END), Ok((15, Some(1), 30)));
+
     let log = [Mark(0, 0), Entries(1..=9, 1), Commit(12)];
-    let refused = opened(&written(0, &log), END).unwrap_err();
+    let refused = opened(&write_segment(0, &log), END).unwrap_err();
     assert!(
         refused.contains("entry 12 is committed and the log ends at 9"),
         "{refused}"
     );
+
     // What a snapshot record stands for was replaced by less.
     let log = [
         Mark(0, 0),
@@ -648,46 +701,47 @@ fn a_log_without_its_beginning_is_opened_from_a_record_or_refused() {
         Entries(30..=35, 2),
         Commit(30),
     ];
-    let refused = opened(&written(0, &log), END).unwrap_err();
+    let refused = opened(&write_segment(0, &log), END).unwrap_err();
     assert!(
         refused.contains("entry 40 is committed and the log ends at 35"),
         "{refused}"
     );
-    let refused = opened(&written(0, &[Mark(u64::MAX, 1)]), END).unwrap_err();
+
+    let refused = opened(&write_segment(0, &[Mark(u64::MAX, 1)]), END).unwrap_err();
     assert!(refused.contains("is no index"), "{refused}");
 }
 
 /// By checking first, a caller avoids writing a record that releases nothing.
 #[test]
-fn whether_anything_would_go_is_known_before_the_record_is_written() {
+fn is_releasable_predicts_release() {
     let vfs = Arc::new(MemVfs::new());
-    let (mut wal, _) = filled(&vfs, &mut Dice(5), 40);
+    let (mut wal, _) = filled(&vfs, &mut Rng(5), 40);
     let second = segments(&*vfs)[1].clone();
     let second = u64::from_str_radix(&second[17..33], 16).unwrap();
     assert!(!wal.is_releasable(second - 1));
     assert!(wal.is_releasable(second));
     // Releasing needs the record, though.
     assert_eq!(wal.release(second).unwrap(), ReleasedSegments::default());
-    for (index, goes) in [(second - 1, false), (second, true)] {
-        assert_eq!(wal.is_releasable(index), goes);
+    for (index, is_released) in [(second - 1, false), (second, true)] {
+        assert_eq!(wal.is_releasable(index), is_released);
         wal.save_snapshot_mark(mark(index, 1), members(&[1]))
             .unwrap();
-        assert_eq!(wal.release(index).unwrap().segments > 0, goes);
+        assert_eq!(wal.release(index).unwrap().segments > 0, is_released);
     }
     assert!(!wal.is_releasable(second));
 }
 
 #[test]
-fn only_deleted_segments_that_nothing_else_uses_are_freed_in_pieces() {
+fn only_unshared_deleted_segments_are_shrunk() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
     let mut wal = create(&Arc::new(OsVfs::new()), &dir, SMALL);
     for index in 1..=100 {
         wal.append(&[entry(index, 1, 200)], None, false).unwrap();
     }
-    let [plain, linked, read, kept] = [0, 1, 2, 3].map(|at| wal.closed[at].path.clone());
+    let [plain, linked, read, kept] = [0, 1, 2, 3].map(|index| wal.closed[index].path.clone());
     fs::hard_link(&linked, folder.path().join("copy")).unwrap();
-    let of_reader = Arc::clone(&wal.closed[2]);
+    let held_by_reader = Arc::clone(&wal.closed[2]);
     let files = [plain, linked, read, kept].map(|path| fs::File::open(path).unwrap());
     let lengths = || files.each_ref().map(|file| file.metadata().unwrap().len());
     let mut before = lengths();
@@ -700,5 +754,5 @@ fn only_deleted_segments_that_nothing_else_uses_are_freed_in_pieces() {
     assert_eq!(steps, [4000, 3000, 2000, 1000, 0]);
     before[0] = 0;
     assert_eq!(lengths(), before);
-    drop(of_reader);
+    drop(held_by_reader);
 }

@@ -11,7 +11,7 @@ use rustc_hash::FxHashMap;
 use super::{Hub, StreamId, header};
 use crate::{
     index::Index,
-    memory::Total,
+    memory::MemoryBudget,
     watcher::{Interest, WatcherKey},
 };
 
@@ -92,25 +92,25 @@ impl<'a> Encoder<'a> {
         &mut self,
         from: Revision,
         interest: &Arc<Interest>,
-        total: &Total,
+        budget: &MemoryBudget,
     ) -> Option<Wanted> {
         let keys = &interest.keys;
         let first = self
             .by_key
             .partition_point(|(_, event)| event.key < keys.lower());
-        let of_keys = self.by_key[first..].iter().copied();
-        let mut wanted = of_keys
+        let from_lower = self.by_key[first..].iter().copied();
+        let mut wanted = from_lower
             .take_while(|(_, event)| keys.contains(&event.key))
-            .filter(|(at, event)| *at >= from && interest.wants_kind(event))
+            .filter(|(revision, event)| *revision >= from && interest.wants_kind(event))
             .peekable();
         wanted.peek()?;
 
         let encode_wanted = || {
             let mut wanted: Vec<_> = wanted.collect();
-            wanted.sort_unstable_by_key(|(at, _)| *at);
-            let finished = wanted.partition_point(|(at, _)| at.main < self.next.main);
+            wanted.sort_unstable_by_key(|(revision, _)| *revision);
+            let finished = wanted.partition_point(|(revision, _)| revision.main < self.next.main);
             let events: Vec<&Event> = wanted.iter().map(|(_, event)| event).collect();
-            let encode = |events| total.count_events(interest.encode(events));
+            let encode = |events| budget.count_events(interest.encode(events));
             Wanted {
                 finished: encode(&events[..finished]),
                 unfinished: encode(&events[finished..]),
@@ -126,7 +126,7 @@ impl<'a> Encoder<'a> {
         (from, interest): (Revision, &Arc<Interest>),
         mut collected: Vec<Events>,
         end: Events,
-        total: &Total,
+        budget: &MemoryBudget,
     ) -> Events {
         if collected.is_empty() {
             return end;
@@ -134,7 +134,7 @@ impl<'a> Encoder<'a> {
         let bytes = collected.iter().map(Events::byte_len).sum();
         collected.push(end);
         let joined = self.joined.entry((from, Arc::clone(interest), bytes));
-        let join = || total.count_events(Events::concat(&collected));
+        let join = || budget.count_events(Events::concat(&collected));
         joined.or_insert_with(join).clone()
     }
 }
@@ -170,9 +170,12 @@ impl Hub {
         }
 
         let piece = self.read_piece(history, from, max_bytes)?;
-        let readers = self.unsynced.range((from, 0)..(piece.next, 0));
-        let readers = readers.map(|(_, key)| *key);
-        let readers: Vec<_> = readers.filter(|key| self.may_have_more(*key)).collect();
+        let readers: Vec<_> = self
+            .unsynced
+            .range((from, 0)..(piece.next, 0))
+            .map(|(_, key)| *key)
+            .filter(|key| self.can_receive_more(*key))
+            .collect();
         let mut encoder = Encoder::new(&piece);
         for key in readers {
             wake.extend(self.pass_piece(key, &mut encoder));
@@ -190,10 +193,10 @@ impl Hub {
         let mut later = self.unsynced.range((from, 0)..).peekable();
         let mut with_previous = Index::default();
         history.read(from, max_bytes, &mut |place, changed| {
-            while let Some((_, key)) = later.next_if(|(at, _)| *at <= place) {
+            while let Some((_, key)) = later.next_if(|(revision, _)| *revision <= place) {
                 if let Some(watcher) = self.watchers.get(key)
                     && watcher.interest.prev_kv
-                    && self.has_room(watcher.stream, *key)
+                    && self.has_capacity(watcher.stream, *key)
                 {
                     with_previous.insert(*key, &watcher.interest);
                 }
@@ -208,19 +211,23 @@ impl Hub {
     fn pass_piece(&mut self, key: WatcherKey, piece: &mut Encoder<'_>) -> Option<StreamId> {
         let max_revision_bytes = self.max_revision_bytes();
         let watcher = self.watchers.get(&key)?;
-        let (from, interest, stream_id) = (watcher.next, &watcher.interest, watcher.stream);
+        let from = watcher.next;
+        let interest = &watcher.interest;
+        let stream_id = watcher.stream;
         // An earlier reader of this piece may have become the owner.
-        let stream = self.streams.get_mut(&stream_id);
-        let stream = stream.filter(|stream| stream.is_open_to(key))?;
-        let wanted = piece.encode(from, interest, &self.total);
+        let stream = self
+            .streams
+            .get_mut(&stream_id)
+            .filter(|stream| stream.is_open_to(key))?;
+        let wanted = piece.encode(from, interest, &self.budget);
         let (finished, unfinished) = wanted
-            .map(|of| (of.finished, of.unfinished))
+            .map(|wanted| (wanted.finished, wanted.unfinished))
             .unwrap_or_default();
 
         let ends_revision = from.main < piece.next.main;
         let sent = if ends_revision {
             let collected = stream.take_collected(key);
-            vec![piece.join((from, interest), collected, finished, &self.total)]
+            vec![piece.join((from, interest), collected, finished, &self.budget)]
         } else if unfinished.is_empty() {
             // The collected events stay, so that the last fragment of a revision is never empty.
             Vec::new()
@@ -245,37 +252,37 @@ impl Hub {
             let shared = MAX_SHARED_COLLECTED_BYTES.min(self.stream_bytes);
             stream.collect(key, unfinished, shared);
         }
-        self.caught_up(key, piece.next);
+        self.advance_watcher(key, piece.next);
         wake
     }
 
     /// The size beyond which the events of one revision are sent in fragments, also to a watcher that did not ask for them.
     /// It is half of the free budget, but at least what a stream may queue, which is also gRPC's default for a message.
     fn max_revision_bytes(&self) -> usize {
-        let free = self.total.limit.saturating_sub(self.total.held_bytes());
+        let free = self.budget.limit.saturating_sub(self.budget.held_bytes());
         (free / 2).min(MAX_REVISION_BYTES).max(self.stream_bytes)
     }
 
     /// Whether a watcher may be sent more.
-    fn may_have_more(&self, key: WatcherKey) -> bool {
+    fn can_receive_more(&self, key: WatcherKey) -> bool {
         let watcher = self.watchers.get(&key);
-        watcher.is_some_and(|watcher| self.has_room(watcher.stream, key))
+        watcher.is_some_and(|watcher| self.has_capacity(watcher.stream, key))
     }
 
     /// The watcher that is furthest behind and whose stream is not full.
     fn next_to_catch_up(&self) -> Option<(Revision, WatcherKey)> {
         let mut unsynced = self.unsynced.iter().copied();
-        unsynced.find(|(_, key)| self.may_have_more(*key))
+        unsynced.find(|(_, key)| self.can_receive_more(*key))
     }
 
     /// Notes that an unsynced watcher has everything before `next`.
-    fn caught_up(&mut self, key: WatcherKey, next: Revision) {
+    fn advance_watcher(&mut self, key: WatcherKey, next: Revision) {
         if let Some(watcher) = self.watchers.get_mut(&key) {
             self.unsynced.remove(&(watcher.next, key));
             watcher.next = watcher.next.max(next);
             // History may be ahead of the hub. A revision that was begun there is finished there.
             if watcher.next.main > self.revision && watcher.next.sub == 0 {
-                watcher.synced = true;
+                watcher.is_synced = true;
                 self.index.insert(key, &watcher.interest);
             } else {
                 self.unsynced.insert((watcher.next, key));
@@ -284,9 +291,12 @@ impl Hub {
     }
 
     fn cancel_compacted(&mut self, compacted: i64, wake: &mut BTreeSet<StreamId>) {
-        let gone = self.unsynced.range(..(Revision::start(compacted), 0));
-        let gone: Vec<WatcherKey> = gone.map(|(_, key)| *key).collect();
-        for key in gone {
+        let compacted_watchers: Vec<WatcherKey> = self
+            .unsynced
+            .range(..(Revision::start(compacted), 0))
+            .map(|(_, key)| *key)
+            .collect();
+        for key in compacted_watchers {
             if let Some(watcher) = self.watchers.get(&key)
                 && let Some(stream) = self.streams.get_mut(&watcher.stream)
             {

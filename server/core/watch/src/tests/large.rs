@@ -8,7 +8,7 @@ use proto::{
 };
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::{World, from, outline, watch};
+use super::{World, outline, starting_at, watch};
 use crate::{StreamId, watcher::Keys};
 
 const VALUE: usize = 1000;
@@ -39,14 +39,14 @@ fn short_of_memory() -> World {
 }
 
 #[test]
-fn only_the_watchers_of_a_large_batch_read_it_and_they_get_its_revision_whole() {
+fn large_batch_unsyncs_only_affected_watchers() {
     let mut world = filled();
     let stream = world.hub.open_stream();
     for request in [
         watch("k", ""),
         watch("k7", ""),
         watch("k2", "k6"),
-        from(13, watch("k1", "")),
+        starting_at(13, watch("k1", "")),
     ] {
         world.hub.create(stream, &with_previous(request));
     }
@@ -55,7 +55,7 @@ fn only_the_watchers_of_a_large_batch_read_it_and_they_get_its_revision_whole() 
     world.delete_range("k", "l");
     assert_eq!(world.hub.gauges().slow_watchers, 2);
     world.catch_up();
-    let mut taken = world.taken(stream);
+    let mut taken = world.take_outlines(stream);
     taken.sort();
     let range = "2@12 -k212<4 -k312<5 -k412<6 -k512<7";
     assert_eq!(taken, ["1@12 -k712<9", range]);
@@ -64,7 +64,7 @@ fn only_the_watchers_of_a_large_batch_read_it_and_they_get_its_revision_whole() 
 }
 
 #[test]
-fn nothing_comes_between_the_fragments_of_a_revision() {
+fn fragments_of_a_revision_are_contiguous() {
     let mut world = short_of_memory();
     let stream = world.hub.open_stream();
     world.hub.create(stream, &with_previous(watch("k", "l")));
@@ -92,7 +92,7 @@ fn nothing_comes_between_the_fragments_of_a_revision() {
 }
 
 #[test]
-fn a_watcher_that_ends_within_its_fragments_frees_its_stream() {
+fn cancel_between_fragments_frees_the_stream() {
     for is_compacted in [false, true] {
         let mut world = short_of_memory();
         let stream = world.hub.open_stream();
@@ -111,7 +111,7 @@ fn a_watcher_that_ends_within_its_fragments_frees_its_stream() {
             world.hub.cancel(stream, 0);
             "0@13 canceled"
         };
-        assert_eq!(world.taken(stream), [canceled, "1@13 created"]);
+        assert_eq!(world.take_outlines(stream), [canceled, "1@13 created"]);
         assert_eq!(world.hub.held_bytes(), 0);
     }
 }
@@ -119,22 +119,22 @@ fn a_watcher_that_ends_within_its_fragments_frees_its_stream() {
 /// What Go's client makes of a stream: it joins fragments, and needs them side by side.
 #[derive(Default)]
 struct Client {
-    begun: Option<WatchResponse>,
+    partial: Option<WatchResponse>,
     events: HashMap<i64, Vec<mvccpb::Event>>,
     fragments: usize,
 }
 
 impl Client {
     fn receive(&mut self, mut response: WatchResponse) {
-        if let Some(mut begun) = self.begun.take() {
-            assert_eq!(begun.watch_id, response.watch_id);
+        if let Some(mut partial) = self.partial.take() {
+            assert_eq!(partial.watch_id, response.watch_id);
             assert!(!response.events.is_empty());
-            begun.events.append(&mut response.events);
-            response.events = begun.events;
+            partial.events.append(&mut response.events);
+            response.events = partial.events;
         }
         if response.fragment {
             self.fragments += 1;
-            self.begun = Some(response);
+            self.partial = Some(response);
             return;
         }
         let seen = self.events.entry(response.watch_id).or_default();
@@ -147,7 +147,7 @@ impl Client {
 }
 
 #[test]
-fn watchers_get_whole_revisions_with_any_budget_and_any_pieces() {
+fn revisions_stay_complete_with_any_budget() {
     let mut fragments = 0;
     for seed in 0..200 {
         let mut rng = StdRng::seed_from_u64(seed);
@@ -169,7 +169,7 @@ fn watchers_get_whole_revisions_with_any_budget_and_any_pieces() {
                     let start = rng.random_range(1..world.view().revision() + 3);
                     let request = WatchCreateRequest {
                         prev_kv: rng.random(),
-                        ..from(start, watch(&key(&mut rng), end))
+                        ..starting_at(start, watch(&key(&mut rng), end))
                     };
                     let id = world.hub.create(*stream, &request).unwrap();
                     watchers.push((number, id, request));
@@ -186,7 +186,8 @@ fn watchers_get_whole_revisions_with_any_budget_and_any_pieces() {
                     .into_iter()
                     .for_each(|r| client.receive(r)),
                 _ => {
-                    let (view, bytes) = (world.view(), rng.random_range(1..4 * VALUE));
+                    let view = world.view();
+                    let bytes = rng.random_range(1..4 * VALUE);
                     world.hub.catch_up(&view, bytes).unwrap();
                 }
             }
@@ -201,7 +202,7 @@ fn watchers_get_whole_revisions_with_any_budget_and_any_pieces() {
                 .take(*stream)
                 .into_iter()
                 .for_each(|r| client.receive(r));
-            assert_eq!(client.begun, None, "seed {seed}");
+            assert_eq!(client.partial, None, "seed {seed}");
             fragments += client.fragments;
         }
         assert_eq!(world.hub.held_bytes(), 0, "seed {seed}");
@@ -210,17 +211,22 @@ fn watchers_get_whole_revisions_with_any_budget_and_any_pieces() {
             let since = world
                 .events
                 .iter()
-                .filter(|of| of.revision >= request.start_revision);
+                .filter(|batch| batch.revision >= request.start_revision);
             let expected = since
-                .flat_map(|of| &of.events)
+                .flat_map(|batch| &batch.events)
                 .filter(|event| keys.contains(&event.key));
             let decode = |kv: &bytes::Bytes| prost::Message::decode(&kv[..]).unwrap();
             let expected = expected.map(|event| {
                 let previous = event.prev.as_ref().filter(|_| request.prev_kv);
                 (Some(decode(&event.kv)), previous.map(decode))
             });
-            let seen = clients[number].1.events.remove(&id).unwrap();
-            let seen = seen.into_iter().map(|event| (event.kv, event.prev_kv));
+            let seen = clients[number]
+                .1
+                .events
+                .remove(&id)
+                .unwrap()
+                .into_iter()
+                .map(|event| (event.kv, event.prev_kv));
             assert!(seen.eq(expected), "seed {seed}: {request:?}");
         }
     }

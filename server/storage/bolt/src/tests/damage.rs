@@ -8,16 +8,16 @@ use proptest::{collection, prelude::*};
 use super::{Bucket, Content, bucket, many, read, write};
 use crate::{
     Database, Error, PAGE_BYTES, ReadAt,
-    format::{HEADER, Meta},
+    format::{BRANCH_PAGE, HEADER, Meta},
 };
 
 /// A file that counts the bytes read from it.
-struct Counted<'a> {
+struct CountingFile<'a> {
     bytes: &'a [u8],
     read: Cell<usize>,
 }
 
-impl ReadAt for Counted<'_> {
+impl ReadAt for CountingFile<'_> {
     fn file_bytes(&self) -> io::Result<u64> {
         self.bytes.file_bytes()
     }
@@ -43,7 +43,7 @@ fn content() -> Content {
 
 /// Reads everything there is, however damaged, and bounds what that may cost.
 fn read_all(bytes: &[u8]) -> Result<Content, Error> {
-    let counted = Counted {
+    let counted = CountingFile {
         bytes,
         read: Cell::new(0),
     };
@@ -59,8 +59,11 @@ fn read_all(bytes: &[u8]) -> Result<Content, Error> {
     // Each of them looks for its name in the root, and reads its tree.
     assert!(read_since(before) <= (3 + 3 * buckets) * bytes.len());
     if let Ok(content) = &content {
-        let rows = content.values().flatten();
-        let length: usize = rows.map(|(key, value)| key.len() + value.len()).sum();
+        let length: usize = content
+            .values()
+            .flatten()
+            .map(|(key, value)| key.len() + value.len())
+            .sum();
         assert!(length <= buckets * bytes.len());
     }
     checked?;
@@ -71,6 +74,8 @@ fn read_all(bytes: &[u8]) -> Result<Content, Error> {
 fn fix_checksums(file: &mut [u8]) {
     for page in [0, PAGE_BYTES] {
         let begin = page + HEADER;
+
+        // FNV-1a over the 56 bytes before the checksum.
         let mut sum = 0xcbf2_9ce4_8422_2325_u64;
         for byte in &file[begin..begin + 56] {
             sum = (sum ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
@@ -80,19 +85,19 @@ fn fix_checksums(file: &mut [u8]) {
 }
 
 #[test]
-fn every_flipped_byte_is_survived() {
+fn flipped_bytes_cause_no_panic() {
     let content = content();
     let mut file = write(&content);
     let mut refused = 0;
-    for at in 0..file.len() {
-        for mask in [0xff, 1 << (at % 8)] {
-            file[at] ^= mask;
+    for offset in 0..file.len() {
+        for mask in [0xff, 1 << (offset % 8)] {
+            file[offset] ^= mask;
             match read_all(&file) {
                 // In a key or a value, or where nothing is.
                 Ok(found) => assert_eq!(found.len(), content.len()),
                 Err(_) => refused += 1,
             }
-            file[at] ^= mask;
+            file[offset] ^= mask;
         }
     }
     // Headers, elements, branches, bucket headers: far more than a few.
@@ -101,19 +106,23 @@ fn every_flipped_byte_is_survived() {
 
 /// As above, with checksums that fit, so that the reader gets beyond the meta page.
 #[test]
-fn every_flipped_bit_of_a_meta_page_is_survived() {
+fn flipped_meta_bits_are_refused_or_harmless() {
     let mut file = write(&content());
-    for at in HEADER..HEADER + 56 {
+    for offset in HEADER..HEADER + 56 {
         for bit in 0..8 {
             for page in [0, PAGE_BYTES] {
-                file[page + at] ^= 1 << bit;
+                file[page + offset] ^= 1 << bit;
             }
             fix_checksums(&mut file);
             // Flags and the root's sequence mean nothing, the transaction ID only which is newer.
-            let harmless = matches!(at - HEADER, 12..16 | 24..32 | 48..56);
-            assert_eq!(read_all(&file).is_ok(), harmless, "byte {at}, bit {bit}");
+            let harmless = matches!(offset - HEADER, 12..16 | 24..32 | 48..56);
+            assert_eq!(
+                read_all(&file).is_ok(),
+                harmless,
+                "byte {offset}, bit {bit}"
+            );
             for page in [0, PAGE_BYTES] {
-                file[page + at] ^= 1 << bit;
+                file[page + offset] ^= 1 << bit;
             }
         }
     }
@@ -137,16 +146,16 @@ proptest! {
 
     /// Bytes and page numbers in any place, so that pages name each other in all ways.
     #[test]
-    fn any_damage_is_survived(
+    fn random_damage_causes_no_panic(
         places in collection::vec((any::<prop::sample::Index>(), 0..12u64, any::<u8>()), 1..20),
     ) {
         let mut file = write(&content());
         for (place, page, byte) in places {
-            let at = place.index(file.len() - 8);
+            let offset = place.index(file.len() - 8);
             match byte & 1 {
-                0 => file[at] = byte,
+                0 => file[offset] = byte,
                 // Where numbers lie.
-                _ => file[at / 8 * 8..][..8].copy_from_slice(&page.to_le_bytes()),
+                _ => file[offset / 8 * 8..][..8].copy_from_slice(&page.to_le_bytes()),
             }
         }
         fix_checksums(&mut file);
@@ -160,7 +169,7 @@ fn page(file: &mut [u8], page: usize) -> &mut [u8] {
 }
 
 /// The first page of that kind, and its bytes.
-fn find(file: &[u8], kind: u16) -> usize {
+fn find_page(file: &[u8], kind: u16) -> usize {
     let mut pages = file.chunks(PAGE_BYTES);
     let found = pages.position(|page| page[8..10] == kind.to_le_bytes());
     found.unwrap()
@@ -176,20 +185,24 @@ fn refused(damage: impl FnOnce(&mut Vec<u8>) -> usize) -> (String, String) {
     (message, format!("page {page} is damaged"))
 }
 
+/// Page 2 is the freelist, and page 3 the first leaf. A page header has the ID at byte 0, the kind at 8, the count at
+/// 10 and the overflow at 12. An element takes 16 bytes.
 #[test]
-fn damage_is_named_with_its_page() {
-    let set = |file: &mut [u8], number: usize, at: usize, value: u64| {
-        page(file, number)[at..at + 8].copy_from_slice(&value.to_le_bytes());
+fn damage_is_reported_with_its_page() {
+    let set = |file: &mut [u8], number: usize, offset: usize, value: u64| {
+        page(file, number)[offset..offset + 8].copy_from_slice(&value.to_le_bytes());
         number
     };
     let high_water = write(&content()).len() / PAGE_BYTES;
-    let branch = find(&write(&content()), 1);
-    let check = |says: &str, damage: &dyn Fn(&mut Vec<u8>) -> usize| {
+    let branch = find_page(&write(&content()), BRANCH_PAGE);
+    let check = |expected: &str, damage: &dyn Fn(&mut Vec<u8>) -> usize| {
         let (message, page) = refused(damage);
         assert!(message.contains(&page), "{message}, not {page}");
-        assert!(message.contains(says), "{message}, not {says}");
+        assert!(message.contains(expected), "{message}, not {expected}");
         assert!(message.contains("another copy"), "{message}");
     };
+
+    // A leaf: its header, then its elements and keys.
     check("calls itself page 9999", &|file| set(file, 3, 0, 9999));
     check("no leaf or branch", &|file| {
         page(file, 3)[8] = 4;
@@ -210,13 +223,14 @@ fn damage_is_named_with_its_page() {
     check("has a key of 0 bytes", &|file| set(file, 3, HEADER + 8, 0));
     check("is not behind", &|file| {
         let first = page(file, 3);
-        let at = first
+        let offset = first
             .windows(9)
             .position(|key| key == b"key000001")
             .unwrap();
-        first[at..at + 9].copy_from_slice(b"key000000");
+        first[offset..offset + 9].copy_from_slice(b"key000000");
         3
     });
+
     // A branch that points to itself, to one child twice, and out of the file.
     check("its own ancestor", &|file| {
         set(file, branch, HEADER + 8, branch as u64)
@@ -230,10 +244,11 @@ fn damage_is_named_with_its_page() {
     });
     check("its first key", &|file| {
         let keys = page(file, branch);
-        let at = keys.windows(9).position(|key| key == b"key000000").unwrap();
-        keys[at + 8] = b'1';
+        let offset = keys.windows(9).position(|key| key == b"key000000").unwrap();
+        keys[offset + 8] = b'1';
         3
     });
+
     // The freelist: not one, a page of ours, one beyond, none at all for a page that is not in use.
     check("is no freelist", &|file| {
         page(file, 2)[8] = 2;
@@ -280,9 +295,9 @@ fn rows_end_at_the_first_fault() {
 }
 
 #[test]
-fn the_newer_valid_meta_page_counts() {
+fn newer_valid_meta_page_wins() {
     let content = content();
-    let with = |transactions: [u64; 2], damaged: [bool; 2]| {
+    let open_with = |transactions: [u64; 2], damaged: [bool; 2]| {
         let mut file = write(&content);
         for (id, transaction) in transactions.into_iter().enumerate() {
             let field = HEADER + 48..HEADER + 56;
@@ -297,11 +312,13 @@ fn the_newer_valid_meta_page_counts() {
             database.meta().transaction
         })
     };
-    assert_eq!(with([6, 7], [false, false]).unwrap(), 7);
-    assert_eq!(with([8, 7], [false, false]).unwrap(), 8);
-    assert_eq!(with([8, 7], [true, false]).unwrap(), 7);
-    assert_eq!(with([6, 7], [false, true]).unwrap(), 6);
-    let error = with([6, 7], [true, true]).unwrap_err().to_string();
+
+    // The transaction IDs of both meta pages, whether each is damaged, and the ID that counts.
+    assert_eq!(open_with([6, 7], [false, false]).unwrap(), 7);
+    assert_eq!(open_with([8, 7], [false, false]).unwrap(), 8);
+    assert_eq!(open_with([8, 7], [true, false]).unwrap(), 7);
+    assert_eq!(open_with([6, 7], [false, true]).unwrap(), 6);
+    let error = open_with([6, 7], [true, true]).unwrap_err().to_string();
     assert!(error.contains("magic number 0xed0cdaec"), "{error}");
     assert!(error.contains("no bbolt file"), "{error}");
 }
@@ -311,9 +328,9 @@ fn meta_pages_of_other_formats_are_reported() {
     let file = write(&Content::new());
     let meta = &file[HEADER..HEADER + 64];
     assert_eq!(Meta::get(meta).unwrap().page_bytes, 4096);
-    let changed = |at: usize, byte: u8| {
+    let changed = |offset: usize, byte: u8| {
         let mut meta = meta.to_vec();
-        meta[at] = byte;
+        meta[offset] = byte;
         Meta::get(&meta).unwrap_err()
     };
     assert!(changed(4, 3).contains("version 3"));
@@ -323,7 +340,8 @@ fn meta_pages_of_other_formats_are_reported() {
 
 /// An element's flag makes a bucket of a row: etcd has none in buckets, bbolt may.
 #[test]
-fn a_bucket_in_a_bucket_is_checked_and_not_read() {
+fn nested_bucket_is_checked_but_not_read() {
+    // An inline bucket: a header of 16 bytes, then a page header of kind 2, a leaf.
     let mut inline = vec![0; 32];
     inline[24] = 2;
     let rows = Bucket::from([(b"a".to_vec(), b"1".to_vec()), (b"b".to_vec(), inline)]);
@@ -342,7 +360,7 @@ fn a_bucket_in_a_bucket_is_checked_and_not_read() {
 }
 
 #[test]
-fn a_root_that_holds_rows_is_refused() {
+fn root_with_plain_rows_is_refused() {
     let mut file = write(&Content::from([(b"b".to_vec(), bucket([("k", "v")]))]));
     page(&mut file, 4)[HEADER] = 0;
     let database = Database::open(file).unwrap();

@@ -12,7 +12,7 @@ fn error_text<T>(result: Result<T, Error>) -> String {
 }
 
 #[test]
-fn what_is_too_long_or_too_short_is_refused_at_once() {
+fn invalid_lengths_are_refused() {
     let mut planner = Planner::new();
     let refused = error_text(planner.row(b"k", 0));
     assert!(refused.contains("before any bucket"), "{refused}");
@@ -36,7 +36,7 @@ fn what_is_too_long_or_too_short_is_refused_at_once() {
 }
 
 #[test]
-fn buckets_are_counted() {
+fn too_many_buckets_are_refused() {
     let mut planner = Planner::new();
     for i in 0..MAX_BUCKETS {
         planner.bucket(&i.to_be_bytes()).unwrap();
@@ -46,7 +46,7 @@ fn buckets_are_counted() {
 
 /// With lengths only, a file longer than any disk is planned in no time.
 #[test]
-fn a_file_that_bbolt_cannot_map_is_refused() {
+fn unmappable_file_size_is_refused() {
     let mut planner = Planner::new();
     planner.bucket(b"b").unwrap();
     let rows = (crate::MAX_FILE_BYTES >> 31) + 2;
@@ -57,7 +57,7 @@ fn a_file_that_bbolt_cannot_map_is_refused() {
 }
 
 #[test]
-fn what_is_not_in_order_is_refused() {
+fn unordered_keys_and_buckets_are_refused() {
     let content = Content::from([(b"b".to_vec(), bucket([("b", "x"), ("c", "y")]))]);
     let begin = || {
         let mut writer = Writer::new(plan(&content), Vec::new()).unwrap();
@@ -65,6 +65,7 @@ fn what_is_not_in_order_is_refused() {
         writer.row(b"b", b"x").unwrap();
         writer
     };
+
     let mut writer = begin();
     let refused = error_text(writer.row(b"a", b"y"));
     assert!(
@@ -74,6 +75,7 @@ fn what_is_not_in_order_is_refused() {
     // The writer stays failed.
     assert!(matches!(writer.row(b"c", b"y"), Err(Error::Failed)));
     assert!(matches!(writer.finish(), Err(Error::Failed)));
+
     let refused = error_text(begin().row(b"b", b"y"));
     assert!(refused.contains(r#"the key "b" comes twice"#), "{refused}");
     let refused = error_text(begin().bucket(b"a"));
@@ -86,6 +88,7 @@ fn what_is_not_in_order_is_refused() {
         refused.contains(r#"the bucket "b" comes twice"#),
         "{refused}"
     );
+
     // The order of keys starts over in each bucket.
     let mut writer = begin();
     writer.bucket(b"c").unwrap();
@@ -94,14 +97,15 @@ fn what_is_not_in_order_is_refused() {
 
 /// A file that differs from the plan is never completed.
 #[test]
-fn a_second_pass_that_differs_is_refused_before_the_last_page() {
+fn second_pass_must_match_the_plan() {
     let rows = many(300, 30);
     let planned = Content::from([
         (b"a".to_vec(), rows.clone()),
         (b"b".to_vec(), Bucket::new()),
         (b"c".to_vec(), bucket([("k", "v"), ("l", "v")])),
     ]);
-    let other = |change: &dyn Fn(&mut Content)| {
+
+    let variant = |change: &dyn Fn(&mut Content)| {
         let mut content = planned.clone();
         change(&mut content);
         assert_ne!(content, planned);
@@ -115,27 +119,29 @@ fn a_second_pass_that_differs_is_refused_before_the_last_page() {
             rows.insert(key.into(), value.into());
         });
     };
-    let others = [
-        other(&|content| content.clear()),
-        other(&|content| drop(content.remove(b"b".as_slice()))),
-        other(&|content| drop(content.insert(b"bb".to_vec(), Bucket::new()))),
-        other(&|content| rows("a", content, &|rows| drop(rows.pop_first()))),
-        other(&|content| rows("a", content, &|rows| drop(rows.pop_last()))),
-        other(&|content| put(content, "a", "z", "")),
-        other(&|content| put(content, "a", "key000100", "shorter")),
-        other(&|content| put(content, "a", "key000100", &"longer".repeat(10_000))),
-        other(&|content| put(content, "c", "k", "")),
-        other(&|content| put(content, "c", "k", "vv")),
-        other(&|content| put(content, "b", "k", "")),
+
+    let variants = [
+        variant(&|content| content.clear()),
+        variant(&|content| drop(content.remove(b"b".as_slice()))),
+        variant(&|content| drop(content.insert(b"bb".to_vec(), Bucket::new()))),
+        variant(&|content| rows("a", content, &|rows| drop(rows.pop_first()))),
+        variant(&|content| rows("a", content, &|rows| drop(rows.pop_last()))),
+        variant(&|content| put(content, "a", "z", "")),
+        variant(&|content| put(content, "a", "key000100", "shorter")),
+        variant(&|content| put(content, "a", "key000100", &"longer".repeat(10_000))),
+        variant(&|content| put(content, "c", "k", "")),
+        variant(&|content| put(content, "c", "k", "vv")),
+        variant(&|content| put(content, "b", "k", "")),
         // As many bytes, in another row.
-        other(&|content| {
+        variant(&|content| {
             put(content, "c", "k", "");
             put(content, "c", "l", "vv");
         }),
     ];
-    for other in others {
+
+    for variant in variants {
         let mut file = Vec::new();
-        let differs = write_as(plan(&planned), &other, &mut file).unwrap_err();
+        let differs = write_as(plan(&planned), &variant, &mut file).unwrap_err();
         assert!(matches!(differs, Error::PlanDiffers(_)), "{differs}");
         assert!(file.len() < write(&planned).len());
     }
@@ -159,7 +165,7 @@ impl Write for Full {
 }
 
 #[test]
-fn after_a_failed_write_nothing_is_written() {
+fn failed_write_stops_the_writer() {
     let content = Content::from([(b"a".to_vec(), many(300, 100))]);
     let pages = write(&content).len() / PAGE_BYTES;
     for pages in 0..pages {
@@ -168,9 +174,10 @@ fn after_a_failed_write_nothing_is_written() {
             continue;
         };
         writer.bucket(b"a").unwrap();
-        let rows = content[b"a".as_slice()].iter();
-        let failures = rows.filter_map(|(key, value)| writer.row(key, value).err());
-        let failures: Vec<Error> = failures.collect();
+        let failures: Vec<Error> = content[b"a".as_slice()]
+            .iter()
+            .filter_map(|(key, value)| writer.row(key, value).err())
+            .collect();
         let mut failures = failures.iter();
         let first = failures.next();
         assert!(first.is_none_or(|first| matches!(first, Error::Io { .. })));

@@ -9,8 +9,9 @@ use crate::{Error, PAGE_BYTES, Plan, Planner};
 const RESERVED: &[u8] = b"key";
 
 fn row_bytes(rows: &Bucket) -> u64 {
-    let bytes = rows.iter().map(|(key, value)| 16 + key.len() + value.len());
-    bytes.sum::<usize>() as u64
+    rows.iter()
+        .map(|(key, value)| 16 + key.len() + value.len())
+        .sum::<usize>() as u64
 }
 
 /// The rows between two other buckets.
@@ -43,7 +44,8 @@ fn round_trip(rows: Bucket) -> u64 {
     let bytes = row_bytes(&rows);
     let content = content_with(rows);
     let plan = plan_with(&content, bytes);
-    let (length, mut file) = (plan.file_bytes(), Vec::new());
+    let length = plan.file_bytes();
+    let mut file = Vec::new();
     write_as(plan, &content, &mut file).unwrap();
     assert_eq!(file.len() as u64, length);
     check(&file, &content);
@@ -52,7 +54,7 @@ fn round_trip(rows: Bucket) -> u64 {
 
 /// Rows of just over half a page, or just over a whole one, would leave half of each page empty.
 #[test]
-fn the_file_is_at_most_a_twentieth_longer_than_its_rows() {
+fn reserved_file_wastes_under_five_percent() {
     for value in [0, 256, 1400, 2048, 4056, 4096, 100_000] {
         let rows = many((4 << 20) / (value + 25), value);
         let bytes = row_bytes(&rows);
@@ -66,13 +68,14 @@ fn a_reserved_bucket_may_stay_empty() {
 }
 
 #[test]
-fn more_rows_than_were_reserved_never_complete_a_file() {
+fn rows_beyond_reservation_fail_the_file() {
     let rows = many(3000, 100);
     let bytes = row_bytes(&rows);
     let content = content_with(rows);
     for reserved in [0, bytes / 2, bytes - 6 * PAGE_BYTES as u64] {
         let plan = plan_with(&content, reserved);
-        let (length, mut file) = (plan.file_bytes(), Vec::new());
+        let length = plan.file_bytes();
+        let mut file = Vec::new();
         let differs = write_as(plan, &content, &mut file).unwrap_err();
         assert!(matches!(differs, Error::PlanDiffers(_)), "{differs}");
         assert!((file.len() as u64) < length);
@@ -80,7 +83,7 @@ fn more_rows_than_were_reserved_never_complete_a_file() {
 }
 
 #[test]
-fn long_keys_and_impossible_sizes_are_not_reserved() {
+fn impossible_reservations_are_refused() {
     assert!(Planner::new().reserve_bucket(RESERVED, 1, 1001).is_err());
     assert!(
         Planner::new()
@@ -91,7 +94,7 @@ fn long_keys_and_impossible_sizes_are_not_reserved() {
 
 proptest! {
     #[test]
-    fn any_rows_fit_into_the_pages_for_their_bytes(
+    fn any_rows_fit_their_reservation(
         key in prop_oneof![8..20usize, 900..=1000usize],
         longest in prop_oneof![Just(100), Just(3000), Just(9000usize)],
         lengths in collection::vec(any::<usize>(), 0..400),

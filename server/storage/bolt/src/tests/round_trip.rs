@@ -16,13 +16,13 @@ pub(super) fn check(file: &[u8], content: &Content) {
     let database = Database::open(file).unwrap();
     database.check().unwrap();
     assert_eq!(&read(&database).unwrap(), content);
-    let mut seen = |node: &Node| {
+    let mut visit = |node: &Node| {
         // bbolt panics when it shrinks the only child of a branch.
         assert!(!node.is_branch() || node.count() >= 2);
         Ok(())
     };
-    let mut root = database.root(&mut seen).unwrap();
-    while root.next(&mut seen).unwrap().is_some() {}
+    let mut root = database.root(&mut visit).unwrap();
+    while root.next(&mut visit).unwrap().is_some() {}
 }
 
 /// The number of levels below a bucket's header.
@@ -33,29 +33,30 @@ fn height(file: &[u8], name: &[u8]) -> usize {
         let row = root.next(&mut |_: &Node| Ok(())).unwrap().unwrap();
         if row.key == name {
             assert_eq!(row.value.len(), BUCKET_HEADER);
-            let mut page = BucketHeader::get(&row.value).unwrap().root;
-            let mut levels = 1;
-            loop {
-                let node = database.node(0, page).unwrap();
-                if !node.is_branch() {
-                    return levels;
-                }
-                assert!(node.count() >= 2);
-                (page, levels) = (node.child(0), levels + 1);
-            }
+            return depth(&database, BucketHeader::get(&row.value).unwrap().root);
         }
     }
 }
 
+/// The number of levels of the tree whose root is `page`.
+fn depth(database: &Database<&[u8]>, page: u64) -> usize {
+    let node = database.node(0, page).unwrap();
+    if !node.is_branch() {
+        return 1;
+    }
+    assert!(node.count() >= 2);
+    1 + depth(database, node.child(0))
+}
+
 #[test]
-fn a_file_without_buckets_is_one() {
+fn file_without_buckets_round_trips() {
     let file = write(&Content::new());
     assert_eq!(file.len(), 4 * PAGE_BYTES);
     check(&file, &Content::new());
 }
 
 #[test]
-fn buckets_without_and_with_one_row() {
+fn empty_buckets_take_no_page() {
     let content = Content::from([
         (b"alarm".to_vec(), Bucket::new()),
         (b"auth".to_vec(), bucket([("k", "")])),
@@ -69,7 +70,7 @@ fn buckets_without_and_with_one_row() {
 }
 
 #[test]
-fn no_rows_come_from_no_bucket() {
+fn missing_bucket_has_no_rows() {
     let file = write(&Content::from([(b"b".to_vec(), bucket([("k", "v")]))]));
     let database = Database::open(file).unwrap();
     for name in ["a", "c", ""] {
@@ -87,7 +88,7 @@ fn thousands_of_rows_make_three_levels() {
 
 /// A leaf that is filled to its last byte, and one that would have one byte more.
 #[test]
-fn a_leaf_takes_a_whole_page() {
+fn leaf_fills_its_page_exactly() {
     // Header, two elements, two keys of one byte.
     let room = PAGE_BYTES - 16 - 2 * 16 - 2;
     for (more, leaves) in [(0, 1), (1, 2)] {
@@ -102,7 +103,7 @@ fn a_leaf_takes_a_whole_page() {
 
 /// Values of several pages, up to the last byte of one, between short ones.
 #[test]
-fn long_values_lie_between_short_ones() {
+fn long_values_round_trip_between_short_ones() {
     let mut rows = many(40, 50);
     for more in 0..4 {
         // Header, element, a key of nine bytes.
@@ -116,7 +117,7 @@ fn long_values_lie_between_short_ones() {
 
 /// Branches of such keys are longer than a page, and the tree is high.
 #[test]
-fn the_longest_keys_make_branches_beyond_a_page() {
+fn longest_keys_make_multi_page_branches() {
     let rows = (0..40u8).map(|i| {
         let mut key = vec![b'k'; crate::MAX_KEY_BYTES];
         key[100] = i;
@@ -129,16 +130,21 @@ fn the_longest_keys_make_branches_beyond_a_page() {
 }
 
 #[test]
-fn the_tree_of_buckets_has_levels_too() {
+fn many_buckets_make_three_levels() {
     let name = |i| format!("{i:04}{}", "n".repeat(200)).into_bytes();
     let content: Content = (0..crate::MAX_BUCKETS)
         .map(|i| (name(i), many(i % 3, 20)))
         .collect();
-    check(&write(&content), &content);
+    let file = write(&content);
+    check(&file, &content);
+
+    // A page holds 17 such names: about 250 leaves, 15 branches above them, and the root.
+    let database = Database::open(&file[..]).unwrap();
+    assert_eq!(depth(&database, database.meta().root.root), 3);
 }
 
 #[test]
-fn files_are_read_where_they_lie() {
+fn real_file_with_trailing_bytes_is_read() {
     let content = Content::from([(b"key".to_vec(), many(500, 100))]);
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(&write(&content)).unwrap();
@@ -181,7 +187,7 @@ fn any_content() -> impl Strategy<Value = Content> {
 
 proptest! {
     #[test]
-    fn what_was_written_is_read(content in any_content()) {
+    fn any_content_round_trips(content in any_content()) {
         check(&write(&content), &content);
     }
 }
