@@ -23,7 +23,7 @@ use std::{
 
 use e2e::{
     Etcdctl, Kind, Server,
-    client::{channel, short},
+    client::{channel, short_log_flags},
     etcdctl::ok,
     free_port, pages,
     process::signal,
@@ -38,14 +38,14 @@ use serde_json::Value;
 use tonic::{Code, Request, Status};
 
 /// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const ROOT: &str = "--user=root:secret";
 /// The magic number of zstd files.
-const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// The location of an archive, and the settings that a process needs to reach it.
 struct Store {
-    place: String,
+    location: String,
     /// The encryption key, if the archive is encrypted.
     key: Option<String>,
     variables: BTreeMap<&'static str, String>,
@@ -54,7 +54,8 @@ struct Store {
 
 /// The arguments of an S3 server with the bucket `backups` below `folder`.
 pub fn s3_arguments(folder: &Path, address: &str) -> Vec<String> {
-    let (buckets, sidecar) = (folder.join("buckets"), folder.join("sidecar"));
+    let buckets = folder.join("buckets");
+    let sidecar = folder.join("sidecar");
     fs::create_dir_all(buckets.join("backups")).unwrap();
     fs::create_dir(&sidecar).unwrap();
     let sidecar = format!("--sidecar={}", sidecar.display());
@@ -75,13 +76,13 @@ pub fn s3_arguments(folder: &Path, address: &str) -> Vec<String> {
 fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
-        assert!(began.elapsed() < LIMIT, "waited in vain for {what}");
+        assert!(began.elapsed() < TIMEOUT, "timed out waiting for {what}");
         sleep(Duration::from_millis(100));
     }
 }
 
 /// A single member, and etcdctl for it.
-fn single(kind: Kind, folder: &Path, flags: &[&str]) -> (Server, Etcdctl) {
+fn start_single(kind: Kind, folder: &Path, flags: &[&str]) -> (Server, Etcdctl) {
     let server = Server::start(kind, folder, flags);
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
     (server, etcdctl)
@@ -97,7 +98,7 @@ fn put(etcdctl: &Etcdctl, key: &str) -> i64 {
 impl Store {
     fn folder(folder: &Path) -> Self {
         Self {
-            place: folder.join("archive").display().to_string(),
+            location: folder.join("archive").display().to_string(),
             key: None,
             variables: BTreeMap::new(),
             server: None,
@@ -125,7 +126,7 @@ impl Store {
             ("AWS_SECRET_ACCESS_KEY", "secret".to_owned()),
         ];
         Self {
-            place: "s3://backups/clusters/a".to_owned(),
+            location: "s3://backups/clusters/a".to_owned(),
             key: Some(key.display().to_string()),
             variables: variables.into(),
             server: Some(server),
@@ -137,7 +138,7 @@ impl Store {
         command
             .arg("backup")
             .arg(arguments[0])
-            .arg(format!("--archive={}", self.place))
+            .arg(format!("--archive={}", self.location))
             .args(&arguments[1..])
             .args(
                 self.key
@@ -161,12 +162,12 @@ impl Store {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Runs a command that must fail with a message that contains `words`.
-    fn refuses(&self, arguments: &[&str], words: &str) {
+    /// Runs a command that must fail with a message that contains `message`.
+    fn assert_fails(&self, arguments: &[&str], message: &str) {
         let output = self.run(arguments);
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(
-            output.status.code() == Some(1) && errors.contains(words),
+            output.status.code() == Some(1) && errors.contains(message),
             "{arguments:?}: {errors}"
         );
     }
@@ -184,7 +185,7 @@ impl Store {
     }
 
     /// Restores a point in time below `folder`, and starts a member on it.
-    fn start_restored(&self, folder: &Path, more: &[&str]) -> (Server, Etcdctl) {
+    fn start_restored(&self, folder: &Path, extra_args: &[&str]) -> (Server, Etcdctl) {
         fs::create_dir_all(folder).unwrap();
         let data = format!("--data-dir={}", folder.join("data").display());
         self.ok(&[
@@ -194,14 +195,14 @@ impl Store {
                 "--name=m",
                 "--initial-cluster=m=http://127.0.0.1:2",
             ],
-            more,
+            extra_args,
         ]
         .concat());
-        single(Kind::Cairn, folder, &[])
+        start_single(Kind::Cairn, folder, &[])
     }
 
     /// Waits until the newest history can be restored up to a revision.
-    fn wait_for(&self, revision: i64) -> Value {
+    fn wait_restorable(&self, revision: i64) -> Value {
         let began = Instant::now();
         loop {
             let output = self.run(&["list", "-w", "json"]);
@@ -209,14 +210,14 @@ impl Store {
             let list: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
             let histories = list["histories"].as_array().cloned().unwrap_or_default();
             let newest = histories.last().cloned().unwrap_or_default();
-            let stretches = newest["restorable"].as_array().cloned().unwrap_or_default();
-            let last = stretches
+            let ranges = newest["restorable"].as_array().cloned().unwrap_or_default();
+            let last = ranges
                 .last()
                 .map(|last| last["to"]["revision"].as_i64().unwrap());
             if last.is_some_and(|last| last >= revision) {
                 return newest;
             }
-            assert!(began.elapsed() < LIMIT, "revision {revision}: {list}");
+            assert!(began.elapsed() < TIMEOUT, "revision {revision}: {list}");
             sleep(Duration::from_millis(200));
         }
     }
@@ -235,11 +236,11 @@ impl Drop for Store {
 struct Archiver(Child);
 
 impl Archiver {
-    fn start(store: &Store, server: &Server, log: &Path, more: &[&str]) -> Self {
+    fn start(store: &Store, server: &Server, log: &Path, extra_args: &[&str]) -> Self {
         let endpoints = format!("--endpoints={}", server.url());
         let log = fs::File::create(log).unwrap();
         let child = store
-            .command(&[&["run", &endpoints], more].concat())
+            .command(&[&["run", &endpoints], extra_args].concat())
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
             .stderr(log)
@@ -265,13 +266,15 @@ fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
-fn revision(etcdctl: &Etcdctl, more: &[&str]) -> i64 {
-    etcdctl.status(more)["header"]["revision"].as_i64().unwrap()
+fn revision(etcdctl: &Etcdctl, extra_args: &[&str]) -> i64 {
+    etcdctl.status(extra_args)["header"]["revision"]
+        .as_i64()
+        .unwrap()
 }
 
 /// All keys with their revisions, versions and leases; all leases; all users with their roles.
-fn state(etcdctl: &Etcdctl, more: &[&str]) -> Value {
-    let run = |arguments: &[&str]| ok(etcdctl.run(&[arguments, more].concat()));
+fn dump_state(etcdctl: &Etcdctl, extra_args: &[&str]) -> Value {
+    let run = |arguments: &[&str]| ok(etcdctl.run(&[arguments, extra_args].concat()));
     let keys = json(&run(&["get", "", "--prefix", "-w", "json"]))["kvs"].clone();
     let mut leases: Vec<String> = run(&["lease", "list"])
         .lines()
@@ -279,19 +282,21 @@ fn state(etcdctl: &Etcdctl, more: &[&str]) -> Value {
         .map(str::to_owned)
         .collect();
     leases.sort();
-    let granted = leases.iter().map(|lease| {
-        let lease = json(&run(&[
-            "lease",
-            "timetolive",
-            lease,
-            "--keys",
-            "-w",
-            "json",
-        ]));
-        serde_json::json!([lease["granted-ttl"], lease["keys"]])
-    });
-    let granted: Vec<Value> = granted.collect();
-    serde_json::json!({ "keys": keys, "leases": leases, "granted": granted, "users": run(&["user", "list"]),
+    let lease_details: Vec<Value> = leases
+        .iter()
+        .map(|lease| {
+            let lease = json(&run(&[
+                "lease",
+                "timetolive",
+                lease,
+                "--keys",
+                "-w",
+                "json",
+            ]));
+            serde_json::json!([lease["granted-ttl"], lease["keys"]])
+        })
+        .collect();
+    serde_json::json!({ "keys": keys, "leases": leases, "granted": lease_details, "users": run(&["user", "list"]),
         "ann": run(&["user", "get", "ann"]) })
 }
 
@@ -308,7 +313,7 @@ pub fn now() -> String {
 
 /// The main scenario: a server takes writes, all keys are deleted, and a restore returns them as they were a second
 /// earlier.
-fn thread(store: &Store, folder: &Path) {
+fn delete_and_restore(store: &Store, folder: &Path) {
     let server = Server::start(Kind::Cairn, folder, &[]);
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
     let run = |arguments: &[&str]| ok(etcdctl.run(&[arguments, &[ROOT]].concat()));
@@ -320,60 +325,26 @@ fn thread(store: &Store, folder: &Path) {
     ] {
         ok(etcdctl.run(arguments));
     }
-    let archiver = Archiver::start(store, &server, &folder.join("archiver.log"), &[ROOT]);
-    store.wait_for(2);
 
-    // No base contains any of the following.
-    run(&["user", "add", "ann:hers"]);
-    run(&["role", "add", "reader"]);
-    run(&[
-        "role",
-        "grant-permission",
-        "reader",
-        "read",
-        "k/",
-        "--prefix",
-    ]);
-    run(&["user", "grant-role", "ann", "reader"]);
-    let lease = run(&["lease", "grant", "6000"]);
-    let lease = format!("--lease={}", lease.split_whitespace().nth(1).unwrap());
-    for n in 0..30 {
-        run(&["put", &format!("k/{:02}", n % 20), &n.to_string()]);
-    }
-    run(&["put", "k/leased", "1", &lease]);
-    run(&["del", "k/07"]);
-    run(&["del", "before/base"]);
-    let before = state(&etcdctl, &[ROOT]);
-    let at = revision(&etcdctl, &[ROOT]);
+    let archiver = Archiver::start(store, &server, &folder.join("archiver.log"), &[ROOT]);
+    store.wait_restorable(2);
+
+    write_after_base(&etcdctl);
+
+    let before = dump_state(&etcdctl, &[ROOT]);
+    let good_revision = revision(&etcdctl, &[ROOT]);
     sleep(Duration::from_millis(1500));
-    let moment = now();
+    let good_time = now();
     sleep(Duration::from_millis(1500));
+
     run(&["del", "", "--prefix"]);
     run(&["user", "delete", "ann"]);
     run(&["put", "later", "1"]);
-    let gone = revision(&etcdctl, &[ROOT]);
-    store.wait_for(gone);
+    let last_revision = revision(&etcdctl, &[ROOT]);
+    store.wait_restorable(last_revision);
     archiver.stop();
 
-    // The log shows which user changed a key, also for a request that deleted other keys too.
-    let log = store.ok(&["log", "--key=k/00", "-w", "json"]);
-    let log: Vec<Value> = log.lines().map(json).collect();
-    let changes: Vec<&str> = log
-        .iter()
-        .map(|change| change["change"].as_str().unwrap())
-        .collect();
-    assert_eq!(changes, ["put", "put", "delete"], "{log:?}");
-    let users: Vec<&str> = log
-        .iter()
-        .map(|change| change["user"].as_str().unwrap())
-        .collect();
-    assert_eq!(users, ["root", "root", "root"], "{log:?}");
-    assert_eq!(log[1]["before"], log[0]["after"], "{log:?}");
-    assert!(
-        store
-            .ok(&["log", "--key=k/00"])
-            .contains("put by root \"20\", before \"0\"")
-    );
+    assert_log_names_users(store);
 
     let restore = |to: &str, name: &str| {
         let data = folder.join(name);
@@ -385,39 +356,93 @@ fn thread(store: &Store, folder: &Path) {
             "--name=m",
             "--initial-cluster=m=http://127.0.0.1:2",
         ]);
-        assert!(printed.contains(&format!("revision {at} ")), "{printed}");
+        assert!(
+            printed.contains(&format!("revision {good_revision} ")),
+            "{printed}"
+        );
         let log = folder.join(format!("{name}.log"));
         let mut server = Server::launch_single(Kind::Cairn, &data, log, &[]);
         server.wait_ready();
         server
     };
-    let by_time = restore(&moment, "by-time");
+    let by_time = restore(&good_time, "by-time");
     let restored = Etcdctl::new(&tool("etcdctl"), by_time.url());
-    assert_eq!(state(&restored, &[ROOT]), before);
+    assert_eq!(dump_state(&restored, &[ROOT]), before);
     // Revisions that clients saw after the restored point are not reused, and watchers of old revisions are canceled.
     let newest = revision(&restored, &[ROOT]);
-    assert!(newest > gone, "{newest} {gone}");
-    let old = restored.run(&["get", "k/00", &format!("--rev={at}"), ROOT]);
+    assert!(newest > last_revision, "{newest} {last_revision}");
+    let old = restored.run(&["get", "k/00", &format!("--rev={good_revision}"), ROOT]);
     assert!(old.errors.contains("compacted"), "{old:?}");
     // Passwords and permissions are those of the restored point.
     ok(restored.run(&["get", "k/00", "--user=ann:hers"]));
     drop(by_time);
 
-    let by_revision = restore(&format!("revision={at}"), "by-revision");
+    let by_revision = restore(&format!("revision={good_revision}"), "by-revision");
     let restored = Etcdctl::new(&tool("etcdctl"), by_revision.url());
-    assert_eq!(state(&restored, &[ROOT]), before);
+    assert_eq!(dump_state(&restored, &[ROOT]), before);
 
     // A real etcd starts on the snapshot, restored with etcd's own tool.
     let snapshot = folder.join("snapshot.db");
     store.ok(&[
         "restore",
-        &format!("--to={moment}"),
+        &format!("--to={good_time}"),
         &format!("--snapshot={}", snapshot.display()),
     ]);
+    let etcd = start_etcd_on_snapshot(&snapshot, folder);
+    let restored = Etcdctl::new(&tool("etcdctl"), etcd.url());
+    assert_eq!(dump_state(&restored, &[ROOT]), before);
+}
+
+/// Adds a user, a role, a lease and keys, which no base contains.
+fn write_after_base(etcdctl: &Etcdctl) {
+    let run = |arguments: &[&str]| ok(etcdctl.run(&[arguments, &[ROOT]].concat()));
+    run(&["user", "add", "ann:hers"]);
+    run(&["role", "add", "reader"]);
+    run(&[
+        "role",
+        "grant-permission",
+        "reader",
+        "read",
+        "k/",
+        "--prefix",
+    ]);
+    run(&["user", "grant-role", "ann", "reader"]);
+
+    let lease = run(&["lease", "grant", "6000"]);
+    let lease = format!("--lease={}", lease.split_whitespace().nth(1).unwrap());
+    for n in 0..30 {
+        run(&["put", &format!("k/{:02}", n % 20), &n.to_string()]);
+    }
+    run(&["put", "k/leased", "1", &lease]);
+    run(&["del", "k/07"]);
+    run(&["del", "before/base"]);
+}
+
+/// The log shows which user changed a key, also for a request that deleted other keys too.
+fn assert_log_names_users(store: &Store) {
+    let log: Vec<Value> = store
+        .ok(&["log", "--key=k/00", "-w", "json"])
+        .lines()
+        .map(json)
+        .collect();
+    let column = |name: &str| -> Vec<&str> {
+        log.iter()
+            .map(|change| change[name].as_str().unwrap())
+            .collect()
+    };
+    assert_eq!(column("change"), ["put", "put", "delete"], "{log:?}");
+    assert_eq!(column("user"), ["root", "root", "root"], "{log:?}");
+    assert_eq!(log[1]["before"], log[0]["after"], "{log:?}");
+
+    let text = store.ok(&["log", "--key=k/00"]);
+    assert!(text.contains("put by root \"20\", before \"0\""));
+}
+
+fn start_etcd_on_snapshot(snapshot: &Path, folder: &Path) -> Server {
     let data = folder.join("of-etcdutl");
     let output = Command::new(tool("etcdutl"))
         .args(["snapshot", "restore"])
-        .arg(&snapshot)
+        .arg(snapshot)
         .arg(format!("--data-dir={}", data.display()))
         .args(["--name=m", "--initial-cluster=m=http://127.0.0.1:2"])
         .arg("--initial-advertise-peer-urls=http://127.0.0.1:2")
@@ -425,32 +450,32 @@ fn thread(store: &Store, folder: &Path) {
         .unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");
+
     let mut etcd = Server::launch_single(Kind::Etcd, &data, folder.join("etcd.log"), &[]);
     etcd.wait_ready();
-    let restored = Etcdctl::new(&tool("etcdctl"), etcd.url());
-    assert_eq!(state(&restored, &[ROOT]), before);
+    etcd
 }
 
 #[test]
-fn deleted_keys_come_back_from_a_folder() {
+fn deleted_keys_are_restored_from_folder() {
     let folder = tempfile::tempdir().unwrap();
-    thread(&Store::folder(folder.path()), folder.path());
+    delete_and_restore(&Store::folder(folder.path()), folder.path());
 }
 
 #[test]
-fn deleted_keys_come_back_from_s3() {
+fn deleted_keys_are_restored_from_s3() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::s3(folder.path(), &[]);
-    thread(&store, folder.path());
+    delete_and_restore(&store, folder.path());
 
     // The objects are encrypted, and Tink decrypts them without Cairn.
     let archive = folder.path().join("buckets/backups/clusters/a");
     let objects = files(&archive.join("v1"));
-    let (sealed, plain): (Vec<_>, Vec<_>) = objects
+    let (encrypted, plain): (Vec<_>, Vec<_>) = objects
         .into_iter()
-        .partition(|path| path.extension().is_some_and(|end| end == "enc"));
-    assert!(sealed.len() >= 2 && plain.iter().all(|path| path.extension().unwrap() == "json"));
-    for path in sealed {
+        .partition(|path| path.extension().is_some_and(|extension| extension == "enc"));
+    assert!(encrypted.len() >= 2 && plain.iter().all(|path| path.extension().unwrap() == "json"));
+    for path in encrypted {
         let output = Command::new(tool("unseal"))
             .arg(store.key.as_ref().unwrap())
             .arg(path.strip_prefix(&archive).unwrap())
@@ -459,7 +484,7 @@ fn deleted_keys_come_back_from_s3() {
             .unwrap();
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(
-            output.stdout.starts_with(&ZSTD),
+            output.stdout.starts_with(&ZSTD_MAGIC),
             "{}: {errors}",
             path.display()
         );
@@ -468,9 +493,9 @@ fn deleted_keys_come_back_from_s3() {
 
 /// All files below a folder.
 fn files(folder: &Path) -> Vec<PathBuf> {
-    let paths = fs::read_dir(folder).unwrap();
-    let paths = paths.map(|entry| entry.unwrap().path());
-    paths
+    fs::read_dir(folder)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
         .flat_map(|path| {
             if path.is_dir() {
                 files(&path)
@@ -482,31 +507,32 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// Writes large values until the members have truncated their short logs.
-fn outgrow_log(etcdctl: &Etcdctl) {
+fn overflow_log(etcdctl: &Etcdctl) {
     for n in 0..60 {
         ok(etcdctl.run_with(&["put", &format!("long/{}", n % 3)], &"x".repeat(20_000)));
     }
 }
 
 #[test]
-fn a_gap_is_closed_by_a_new_base() {
+fn new_base_closes_gap() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::folder(folder.path());
-    let flags = short(Kind::Cairn);
+    let flags = short_log_flags(Kind::Cairn);
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let server = Server::start(Kind::Cairn, folder.path(), &flags);
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
     let put = |key| put(&etcdctl, key);
+
     put("a");
     let archiver = Archiver::start(&store, &server, &folder.path().join("first.log"), &[]);
-    store.wait_for(put("b"));
+    store.wait_restorable(put("b"));
     archiver.stop();
     let log = fs::read_to_string(folder.path().join("first.log")).unwrap();
     assert!(!log.contains(r#""level":"error""#), "{log}");
 
     // The archiver resumes where it stopped, and needs no new base.
     let archiver = Archiver::start(&store, &server, &folder.path().join("second.log"), &[]);
-    let history = store.wait_for(put("c"));
+    let history = store.wait_restorable(put("c"));
     archiver.stop();
     assert_eq!(
         history["restorable"].as_array().unwrap().len(),
@@ -515,19 +541,25 @@ fn a_gap_is_closed_by_a_new_base() {
     );
     assert_eq!(history["bases"].as_array().unwrap().len(), 1, "{history}");
 
-    let last = history["restorable"][0]["to"]["index"].as_u64().unwrap();
-    outgrow_log(&etcdctl);
+    // While no archiver runs, the member truncates its log beyond the last archived entry.
+    let last_index = history["restorable"][0]["to"]["index"].as_u64().unwrap();
+    overflow_log(&etcdctl);
     wait_until("a truncated log", || {
         server.log().contains("compacted Raft logs")
     });
     let archiver = Archiver::start(&store, &server, &folder.path().join("third.log"), &[]);
     let newest = put("d");
-    let history = store.wait_for(newest);
+    let history = store.wait_restorable(newest);
     archiver.stop();
-    let stretches = history["restorable"].as_array().unwrap();
-    assert_eq!(stretches.len(), 2, "{history}");
+
+    let ranges = history["restorable"].as_array().unwrap();
+    assert_eq!(ranges.len(), 2, "{history}");
     let snapshot = format!("--snapshot={}", folder.path().join("none").display());
-    let output = store.run(&["restore", &format!("--to=index={}", last + 1), &snapshot]);
+    let output = store.run(&[
+        "restore",
+        &format!("--to=index={}", last_index + 1),
+        &snapshot,
+    ]);
     let errors = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(
         !output.status.success() && errors.contains("missing"),
@@ -542,47 +574,82 @@ fn a_gap_is_closed_by_a_new_base() {
 
 /// Runs the commands of `docs/server/backups.md`.
 #[test]
-fn the_page_works_as_it_is_written() {
+fn documented_commands_work() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::folder(folder.path());
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
     ok(etcdctl.run(&["put", "first", "1"]));
-    let typed = |page: &str, words: &str, moment: &str| {
+
+    let documented_command = |page: &str, line: &str, time: &str| {
         let members = "10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379";
-        let words = pages::command(page, words)
-            .replace("/backups/db", &store.place)
+        let line = pages::command(page, line)
+            .replace("/backups/db", &store.location)
             .replace(members, server.url())
-            .replace("2026-12-24T18:00:00Z", moment);
+            .replace("2026-12-24T18:00:00Z", time);
         let mut command = Command::new("sh");
         command
-            .args(["-c", &format!("exec {words}")])
+            .args(["-c", &format!("exec {line}")])
             .current_dir(folder.path())
             .env_clear()
             .env("PATH", format!("{}:/usr/bin:/bin", programs().display()));
         command
     };
-    let printed = |mut command: Command| {
+    let stdout_of = |mut command: Command| {
         let output = command.output().unwrap();
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{command:?}: {errors}");
         String::from_utf8(output.stdout).unwrap()
     };
-    let archiver = typed("docs/server/backups.md", "backup run --archive", "").spawn();
+
+    let archiver = documented_command("docs/server/backups.md", "backup run --archive", "").spawn();
     let archiver = Archiver(archiver.unwrap());
-    store.wait_for(2);
+    store.wait_restorable(2);
     ok(etcdctl.run(&["put", "orders/17", "paid"]));
     sleep(Duration::from_millis(2500));
-    let moment = now();
+    let time = now();
     sleep(Duration::from_millis(1500));
     ok(etcdctl.run(&["del", "orders/17"]));
-    store.wait_for(4);
+    store.wait_restorable(4);
     archiver.stop();
-    assert!(printed(typed("docs/server/backups.md", "backup list", "")).contains("revisions 2 to 4"));
-    assert!(printed(typed("docs/server/backups.md", "backup log", "")).contains("put \"paid\""));
-    assert!(printed(typed("docs/server/backups.md", "backup now --archive", "")).contains("revision 4 "));
-    assert!(printed(typed("docs/server/backups.md", "backup verify", "")).contains("equals the base"));
-    let restored = printed(typed("docs/server/backups.md", "backup restore", &moment));
+
+    assert!(
+        stdout_of(documented_command(
+            "docs/server/backups.md",
+            "backup list",
+            ""
+        ))
+        .contains("revisions 2 to 4")
+    );
+    assert!(
+        stdout_of(documented_command(
+            "docs/server/backups.md",
+            "backup log",
+            ""
+        ))
+        .contains("put \"paid\"")
+    );
+    assert!(
+        stdout_of(documented_command(
+            "docs/server/backups.md",
+            "backup now --archive",
+            ""
+        ))
+        .contains("revision 4 ")
+    );
+    assert!(
+        stdout_of(documented_command(
+            "docs/server/backups.md",
+            "backup verify",
+            ""
+        ))
+        .contains("equals the base")
+    );
+    let restored = stdout_of(documented_command(
+        "docs/server/backups.md",
+        "backup restore",
+        &time,
+    ));
     assert!(restored.contains("revision 3 "), "{restored}");
     assert!(folder.path().join("recovered/member").is_dir());
 }
@@ -599,26 +666,29 @@ async fn follow(
             .metadata_mut()
             .insert("token", token.parse().unwrap());
     }
-    let mut responses = JournalClient::new(channel(url))
+    JournalClient::new(channel(url))
         .follow(request)
         .await?
-        .into_inner();
-    responses.message().await.map(Option::unwrap)
+        .into_inner()
+        .message()
+        .await
+        .map(Option::unwrap)
 }
 
 #[tokio::test]
-async fn the_journal_is_for_root_and_keeps_secrets() {
+async fn journal_requires_root_and_omits_secrets() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
     let url = server.url();
-    let begin = follow(url, None, None)
+    let start = follow(url, None, None)
         .await
         .unwrap()
         .opened
         .unwrap()
         .after
         .unwrap();
+
     for arguments in [
         &["user", "add", "root:secret"][..],
         &["user", "grant-role", "root", "root"],
@@ -627,27 +697,37 @@ async fn the_journal_is_for_root_and_keeps_secrets() {
     ] {
         ok(etcdctl.run(arguments));
     }
+
     let login = async |name: &str, password: &str| {
         let request = AuthenticateRequest {
             name: name.to_owned(),
             password: password.to_owned(),
         };
-        let answer = AuthClient::new(channel(url)).authenticate(request).await;
-        answer.unwrap().into_inner().token
+        AuthClient::new(channel(url))
+            .authenticate(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .token
     };
-    let (root, ann) = (login("root", "secret").await, login("ann", "hers").await);
-    let refused = follow(url, Some(begin), None).await.unwrap_err();
+    let root = login("root", "secret").await;
+    let ann = login("ann", "hers").await;
+
+    let refused = follow(url, Some(start), None).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused:?}");
-    let refused = follow(url, Some(begin), Some(&ann)).await.unwrap_err();
+    let refused = follow(url, Some(start), Some(&ann)).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused:?}");
 
-    let entries = follow(url, Some(begin), Some(&root)).await.unwrap().entries;
-    assert_eq!(entries[0].index(), begin.index + 1);
-    let logins = entries.iter().filter_map(|entry| {
-        let request = InternalRaftRequest::decode(entry.data().to_vec().as_slice());
-        request.unwrap().authenticate
-    });
-    let logins: Vec<_> = logins.collect();
+    let entries = follow(url, Some(start), Some(&root)).await.unwrap().entries;
+    assert_eq!(entries[0].index(), start.index + 1);
+    let logins: Vec<_> = entries
+        .iter()
+        .filter_map(|entry| {
+            InternalRaftRequest::decode(entry.data().to_vec().as_slice())
+                .unwrap()
+                .authenticate
+        })
+        .collect();
     assert!(logins.len() >= 2);
     for login in logins {
         assert_eq!(
@@ -655,16 +735,18 @@ async fn the_journal_is_for_root_and_keeps_secrets() {
             (String::new(), String::new())
         );
     }
-    let other = Position {
-        checksum: !begin.checksum,
-        ..begin
+
+    // Positions that are not in the member's log.
+    let diverged = Position {
+        checksum: !start.checksum,
+        ..start
     };
-    let refused = follow(url, Some(other), Some(&root)).await.unwrap_err();
+    let refused = follow(url, Some(diverged), Some(&root)).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused:?}");
-    let later = Position {
-        index: begin.index + 1000,
-        ..begin
+    let future = Position {
+        index: start.index + 1000,
+        ..start
     };
-    let refused = follow(url, Some(later), Some(&root)).await.unwrap_err();
+    let refused = follow(url, Some(future), Some(&root)).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused:?}");
 }

@@ -1,22 +1,23 @@
-//! The ways to a bucket: proxies, and how people spell hosts and prefixes.
+//! Reaching a bucket: HTTP proxies, and the spelling of hosts and prefixes.
 
 use e2e::{Authority, HttpProxy, Issue};
 
 use super::*;
 
 impl Store {
-    fn replace_in_endpoint(&mut self, old: &str, new: &str) {
+    pub(super) fn replace_in_endpoint(&mut self, old: &str, new: &str) {
         let endpoint = self.variables.get_mut("AWS_ENDPOINT_URL").unwrap();
         *endpoint = endpoint.replace(old, new);
     }
 }
 
 #[test]
-fn a_store_is_reached_through_the_proxy_of_its_scheme() {
+fn bucket_is_reached_through_http_proxy() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
-    let (server, _) = single(Kind::Cairn, folder, &[]);
-    let (ca, bundle) = (Authority::new("ca"), folder.join("ca.crt"));
+    let (server, _) = start_single(Kind::Cairn, folder, &[]);
+    let ca = Authority::new("ca");
+    let bundle = folder.join("ca.crt");
     fs::write(&bundle, ca.pem()).unwrap();
     let issue = Issue {
         hosts: vec![HttpProxy::HOST],
@@ -32,7 +33,8 @@ fn a_store_is_reached_through_the_proxy_of_its_scheme() {
         ("https", &tls[..], "HTTPS_PROXY", "CONNECT 0.0.0.0:"),
         ("http", &[], "http_proxy", "PUT http://0.0.0.0:"),
     ] {
-        let (folder, proxy) = (folder.join(scheme), HttpProxy::start());
+        let folder = folder.join(scheme);
+        let proxy = HttpProxy::start();
         fs::create_dir(&folder).unwrap();
         let mut store = Store::s3(&folder, flags);
         store.replace_in_endpoint(
@@ -45,14 +47,14 @@ fn a_store_is_reached_through_the_proxy_of_its_scheme() {
         store.variables.insert(variable, proxy.url());
         store.take_base(&server);
         store.ok(&["verify"]);
-        let seen = proxy.take();
+        let requests = proxy.take();
         assert!(
-            seen.iter().any(|line| line.starts_with(request)),
-            "{seen:?}"
+            requests.iter().any(|line| line.starts_with(request)),
+            "{requests:?}"
         );
 
         store.variables.insert(variable, "127.0.0.1:1".to_owned());
-        store.refuses(&["list"], "the proxy 127.0.0.1:1 of HTTP");
+        store.assert_fails(&["list"], "the proxy 127.0.0.1:1 of HTTP");
         store
             .variables
             .insert("NO_PROXY", "a.test,0.0.0.0/8".to_owned());
@@ -61,21 +63,21 @@ fn a_store_is_reached_through_the_proxy_of_its_scheme() {
 }
 
 #[test]
-fn hosts_and_prefixes_are_taken_as_they_are_typed() {
+fn hosts_and_prefixes_are_used_verbatim() {
     let folder = tempfile::tempdir().unwrap();
     let mut store = Store::s3(folder.path(), &[]);
     store.replace_in_endpoint("http://127.0.0.1", "HTTP://LocalHost");
-    store.place = "s3://backups/z\u{fc}rich~1/a*b 100%".to_owned();
-    let (server, _) = single(Kind::Cairn, folder.path(), &[]);
+    store.location = "s3://backups/z\u{fc}rich~1/a*b 100%".to_owned();
+    let (server, _) = start_single(Kind::Cairn, folder.path(), &[]);
     store.take_base(&server);
     store.ok(&["verify"]);
     let bucket = folder.path().join("buckets/backups");
     assert!(bucket.join("z\u{fc}rich~1/a*b 100%/v1").is_dir());
 
     // An archive of an earlier release is continued where it is.
-    store.place = "s3://backups/z%C3%BCrich%7E2".to_owned();
+    store.location = "s3://backups/z%C3%BCrich%7E2".to_owned();
     let history = store.take_base(&server)["history"].clone();
-    store.place = "s3://backups/z\u{fc}rich~2".to_owned();
+    store.location = "s3://backups/z\u{fc}rich~2".to_owned();
     store.ok(&["verify"]);
     assert_eq!(store.take_base(&server)["history"], history);
     assert!(!bucket.join("z\u{fc}rich~2").exists());

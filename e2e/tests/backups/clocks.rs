@@ -5,14 +5,14 @@ use e2e::{Clock, Member, process::wait_for_page};
 use super::*;
 
 /// Longer than the interval at which members record the time.
-const NOTED: Duration = Duration::from_millis(1500);
+const TIME_RECORD_WAIT: Duration = Duration::from_millis(1500);
 
 /// Writes a key. Returns its revision, and a time at which that revision is the newest.
 fn put_and_wait(etcdctl: &Etcdctl) -> (i64, String) {
     let revision = put(etcdctl, "key");
-    sleep(NOTED);
+    sleep(TIME_RECORD_WAIT);
     let time = now();
-    sleep(NOTED);
+    sleep(TIME_RECORD_WAIT);
     (revision, time)
 }
 
@@ -33,35 +33,33 @@ fn in_years(years: i32) -> String {
 }
 
 #[test]
-fn a_jump_of_the_clock_of_a_member_changes_no_other_moment() {
+fn member_clock_jump_keeps_other_times_restorable() {
     let folder = tempfile::tempdir().unwrap();
-    let (store, clock) = (
-        Store::folder(folder.path()),
-        Clock::new(folder.path().join("clock")),
-    );
+    let store = Store::folder(folder.path());
+    let clock = Clock::new(folder.path().join("clock"));
     let member = Member::new(Kind::Cairn, "m").with_environment(clock.environment());
     let server = Server::found(folder.path(), &[member]).remove(0);
     let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url());
     let _archiver = Archiver::start(&store, &server, &folder.path().join("archiver.log"), &[]);
-    store.wait_for(1);
+    store.wait_restorable(1);
 
-    let mut moments = vec![put_and_wait(&etcdctl)];
+    let mut points = vec![put_and_wait(&etcdctl)];
     for offset in ["+1000d", "-1000d"] {
         // The clock jumps while nothing is written, and returns after a write.
         clock.set(offset);
-        sleep(NOTED);
+        sleep(TIME_RECORD_WAIT);
         put(&etcdctl, "key");
-        sleep(NOTED);
+        sleep(TIME_RECORD_WAIT);
         clock.set("+0");
-        moments.push(put_and_wait(&etcdctl));
+        points.push(put_and_wait(&etcdctl));
     }
-    let history = store.wait_for(put(&etcdctl, "last"));
+    let history = store.wait_restorable(put(&etcdctl, "last"));
 
-    for moment in &moments {
-        assert_restores(&store, folder.path(), moment);
+    for point in &points {
+        assert_restores(&store, folder.path(), point);
     }
     let snapshot = format!("--snapshot={}", folder.path().join("none").display());
-    store.refuses(
+    store.assert_fails(
         &["restore", &snapshot, "--to", &in_years(2)],
         "it is not known which entries were applied by then",
     );
@@ -69,14 +67,12 @@ fn a_jump_of_the_clock_of_a_member_changes_no_other_moment() {
 }
 
 #[test]
-fn a_jump_of_the_clock_of_the_archiver_deletes_nothing_and_hides_nothing() {
+fn archiver_clock_jump_loses_no_restore_point() {
     let folder = tempfile::tempdir().unwrap();
-    let (mut store, clock) = (
-        Store::folder(folder.path()),
-        Clock::new(folder.path().join("clock")),
-    );
+    let mut store = Store::folder(folder.path());
+    let clock = Clock::new(folder.path().join("clock"));
     store.variables.extend(clock.environment());
-    let (server, etcdctl) = single(Kind::Cairn, folder.path(), &[]);
+    let (server, etcdctl) = start_single(Kind::Cairn, folder.path(), &[]);
     let log = folder.path().join("archiver.log");
     let start = || Archiver::start(&store, &server, &log, &["--keep=1h"]);
     let wait_verified = || {
@@ -99,19 +95,19 @@ fn a_jump_of_the_clock_of_the_archiver_deletes_nothing_and_hides_nothing() {
     wait_verified();
     clock.set("+0");
     let second = put_and_wait(&etcdctl);
-    let history = store.wait_for(put(&etcdctl, "last"));
+    let history = store.wait_restorable(put(&etcdctl, "last"));
     archiver.stop();
 
     assert_restores(&store, folder.path(), &first);
     assert_restores(&store, folder.path(), &second);
-    let stretch = &history["restorable"][0];
-    let times = ["from", "to"].map(|end| stretch[end]["time"].as_str().unwrap());
+    let range = &history["restorable"][0];
+    let times = ["from", "to"].map(|end| range[end]["time"].as_str().unwrap());
     assert!(times.iter().all(|time| **time < *in_years(2)), "{history}");
 }
 
 #[test]
 #[ignore = "waits for two comparisons of the clocks: make full SHARD=slow"]
-fn a_clock_that_disagrees_with_the_archiver_is_reported() {
+fn clock_skew_is_reported() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::folder(folder.path());
     let clock = Clock::new(folder.path().join("clock"));
@@ -128,45 +124,51 @@ fn a_clock_that_disagrees_with_the_archiver_is_reported() {
 
 #[test]
 #[ignore = "half a minute of outages: make full SHARD=slow"]
-fn times_that_the_followed_member_missed_come_from_another_one() {
+fn missed_times_are_fetched_from_another_member() {
     let folder = tempfile::tempdir().unwrap();
-    let (folder, store) = (folder.path(), Store::folder(folder.path()));
+    let folder = folder.path();
+    let store = Store::folder(folder);
     let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
     let mut servers = Server::found(folder, &members);
-    let urls: Vec<String> = servers.iter().map(|of| of.url().to_owned()).collect();
+    let urls: Vec<String> = servers
+        .iter()
+        .map(|server| server.url().to_owned())
+        .collect();
     let log = folder.join("archiver.log");
     let start = |server: &Server| Archiver::start(&store, server, &log, &["--cluster"]);
-    let followed = || {
+    let followed_member = || {
         let log = fs::read_to_string(&log).unwrap();
         let line = log.lines().rfind(|line| line.contains("following the"))?;
         urls.iter().position(|url| line.contains(url))
     };
     // The write after the moment must not be restored either.
-    let write_without = |away: usize| {
-        let etcdctl = Etcdctl::new(&tool("etcdctl"), &urls[(away + 1) % 3]);
+    let write_without = |absent: usize| {
+        let etcdctl = Etcdctl::new(&tool("etcdctl"), &urls[(absent + 1) % 3]);
         wait_until("a leader", || {
             etcdctl.run(&["get", "key"]).errors.is_empty()
         });
-        let moment = put_and_wait(&etcdctl);
+        let point = put_and_wait(&etcdctl);
         put_and_wait(&etcdctl);
-        (moment, etcdctl)
+        (point, etcdctl)
     };
     let archiver = start(&servers[0]);
-    store.wait_for(1);
+    store.wait_restorable(1);
 
-    let away = followed().unwrap();
-    let processes = [archiver.0.id(), servers[away].pid()];
+    // The archiver and its member are paused together.
+    let absent = followed_member().unwrap();
+    let processes = [archiver.0.id(), servers[absent].pid()];
     processes.iter().for_each(|pid| signal(*pid, "STOP"));
-    let (paused, etcdctl) = write_without(away);
+    let (paused, etcdctl) = write_without(absent);
     processes.iter().for_each(|pid| signal(*pid, "CONT"));
-    store.wait_for(put(&etcdctl, "key"));
+    store.wait_restorable(put(&etcdctl, "key"));
 
+    // Both are stopped and restarted.
     archiver.stop();
-    servers[away].kill();
-    let (restarted, etcdctl) = write_without(away);
-    servers[away].restart();
-    let _archiver = start(&servers[away]);
-    let history = store.wait_for(put(&etcdctl, "key"));
+    servers[absent].kill();
+    let (restarted, etcdctl) = write_without(absent);
+    servers[absent].restart();
+    let _archiver = start(&servers[absent]);
+    let history = store.wait_restorable(put(&etcdctl, "key"));
 
     assert_eq!(history["gaps"], serde_json::json!([]));
     assert_restores(&store, folder, &paused);

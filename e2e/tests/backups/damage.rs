@@ -7,7 +7,7 @@ use super::*;
 /// Writes three bases, each followed by one log object. The newest revision is 4.
 fn write_archive(store: &Store, folder: &Path, key: &str) {
     fs::create_dir_all(folder).unwrap();
-    let (mut server, etcdctl) = single(Kind::Cairn, folder, &[]);
+    let (mut server, etcdctl) = start_single(Kind::Cairn, folder, &[]);
     store.take_base(&server);
     let _archiver = Archiver::start(
         store,
@@ -17,7 +17,7 @@ fn write_archive(store: &Store, folder: &Path, key: &str) {
     );
     for round in 0..3 {
         let revision = put(&etcdctl, key);
-        store.wait_for(revision);
+        store.wait_restorable(revision);
         if round < 2 {
             store.take_base(&server);
         }
@@ -25,18 +25,20 @@ fn write_archive(store: &Store, folder: &Path, key: &str) {
     server.kill();
 }
 
-/// The objects whose path contains `words`, sorted.
-pub fn objects(store: &Store, words: &str) -> Vec<PathBuf> {
-    let mut found = files(Path::new(&store.place));
-    found.retain(|path| path.to_str().unwrap().contains(words));
+/// The objects whose path contains `substring`, sorted.
+pub fn objects(store: &Store, substring: &str) -> Vec<PathBuf> {
+    let mut found = files(Path::new(&store.location));
+    found.retain(|path| path.to_str().unwrap().contains(substring));
     found.sort();
     found
 }
 
 #[test]
-fn missing_changed_and_cut_objects_are_noticed() {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (store, diverged) = (Store::folder(folder.path()), Store::folder(other.path()));
+fn missing_changed_and_truncated_objects_are_detected() {
+    let folder = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
+    let store = Store::folder(folder.path());
+    let diverged = Store::folder(other.path());
     std::thread::scope(|scope| {
         scope.spawn(|| write_archive(&diverged, other.path(), "other"));
         write_archive(&store, folder.path(), "key");
@@ -48,60 +50,62 @@ fn missing_changed_and_cut_objects_are_noticed() {
             .count(),
         2
     );
-    let (logs, bases) = (objects(&store, "/log/"), objects(&store, "database"));
+
+    let logs = objects(&store, "/log/");
+    let bases = objects(&store, "database");
     let snapshot = folder.path().join("snapshot");
     let restore = ["restore", "--snapshot", snapshot.to_str().unwrap()];
-    let changes: [fn(&mut Vec<u8>); 3] = [
+    let corruptions: [fn(&mut Vec<u8>); 3] = [
         |bytes| *bytes.last_mut().unwrap() ^= 1,
         |bytes| bytes.truncate(bytes.len() / 2),
         Vec::clear,
     ];
-    for change in changes {
+    for corrupt in corruptions {
         for (path, is_restorable) in [(&logs[1], true), (&bases[2], true), (&logs[2], false)] {
-            let whole = fs::read(path).unwrap();
-            let mut changed = whole.clone();
-            change(&mut changed);
-            fs::write(path, changed).unwrap();
-            store.refuses(&["verify"], "is damaged");
+            let intact = fs::read(path).unwrap();
+            let mut corrupted = intact.clone();
+            corrupt(&mut corrupted);
+            fs::write(path, corrupted).unwrap();
+            store.assert_fails(&["verify"], "is damaged");
             if is_restorable {
                 assert!(store.ok(&["list"]).contains("VERIFICATION FAILED"));
                 assert!(store.ok(&restore).contains("revision 4 "));
                 fs::remove_file(&snapshot).unwrap();
             } else {
-                store.refuses(&restore, "is damaged");
+                store.assert_fails(&restore, "is damaged");
                 assert!(!snapshot.exists());
             }
-            fs::write(path, whole).unwrap();
+            fs::write(path, intact).unwrap();
         }
     }
 
     let manifest = &objects(&store, "manifest")[2];
-    let whole = fs::read(manifest).unwrap();
-    fs::write(manifest, &whole[..whole.len() / 2]).unwrap();
-    store.refuses(&["verify"], "is damaged");
+    let intact = fs::read(manifest).unwrap();
+    fs::write(manifest, &intact[..intact.len() / 2]).unwrap();
+    store.assert_fails(&["verify"], "is damaged");
     assert!(store.ok(&["list"]).contains("DAMAGED"));
     assert!(store.ok(&restore).contains("revision 4 "));
     fs::remove_file(&snapshot).unwrap();
-    fs::write(manifest, whole).unwrap();
+    fs::write(manifest, intact).unwrap();
 
     // An intact base of a member with other keys.
     for name in ["database", "manifest"] {
         fs::copy(&objects(&diverged, name)[2], &objects(&store, name)[2]).unwrap();
     }
-    store.refuses(&["verify"], "keys differ");
+    store.assert_fails(&["verify"], "keys differ");
 
     // The newest point in time depends on a missing object.
     fs::remove_dir_all(bases[2].parent().unwrap()).unwrap();
     fs::remove_file(&logs[1]).unwrap();
-    store.refuses(&restore, "are missing in the archive");
-    store.refuses(&["verify"], "are missing in the archive");
+    store.assert_fails(&restore, "are missing in the archive");
+    store.assert_fails(&["verify"], "are missing in the archive");
 }
 
 #[test]
-fn bases_of_an_etcd_are_restored_and_another_key_begins_another_history() {
+fn etcd_bases_restore_and_new_key_starts_history() {
     let folder = tempfile::tempdir().unwrap();
     let mut store = Store::folder(folder.path());
-    let (server, etcdctl) = single(Kind::Etcd, folder.path(), &[]);
+    let (server, etcdctl) = start_single(Kind::Etcd, folder.path(), &[]);
     let key = folder.path().join("key");
     store.key = Some(key.display().to_string());
     let histories = ["A", "E"].map(|letter| {
@@ -113,27 +117,28 @@ fn bases_of_an_etcd_are_restored_and_another_key_begins_another_history() {
             .to_owned()
     });
     store.ok(&["verify"]);
-    store.refuses(&["verify", "--history", &histories[0]], "another key");
+    store.assert_fails(&["verify", "--history", &histories[0]], "another key");
     let (_server, restored) = store.start_restored(&folder.path().join("restored"), &[]);
     assert_eq!(ok(restored.run(&["get", "", "--prefix"])), "A\n1\nE\n1\n");
-    store.refuses(&["run", "--endpoints", server.url()], "cairn backup now");
+    store.assert_fails(&["run", "--endpoints", server.url()], "cairn backup now");
     store.key = None;
-    store.refuses(&["verify"], "--encryption-key-file");
+    store.assert_fails(&["verify"], "--encryption-key-file");
 }
 
 /// `e2e/archives/README.md` describes their contents.
 #[test]
-fn an_archive_of_every_released_format_is_restored() {
-    let archives = fs::read_dir(root().join("e2e/archives"))
+fn every_released_archive_format_restores() {
+    let archives: Vec<PathBuf> = fs::read_dir(root().join("e2e/archives"))
         .unwrap()
-        .map(|entry| entry.unwrap().path());
-    let archives: Vec<PathBuf> = archives.filter(|path| path.is_dir()).collect();
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.is_dir())
+        .collect();
     assert!(!archives.is_empty());
     for archive in archives {
         let folder = tempfile::tempdir().unwrap();
         let mut store = Store::folder(folder.path());
-        copy(&archive, Path::new(&store.place));
-        store.key = Some(format!("{}/key", store.place));
+        copy(&archive, Path::new(&store.location));
+        store.key = Some(format!("{}/key", store.location));
         assert!(store.ok(&["verify", "--all"]).contains("equals the base"));
         let (_server, restored) = store.start_restored(folder.path(), &["--to=revision=3"]);
         assert_eq!(

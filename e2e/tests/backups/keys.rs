@@ -12,22 +12,23 @@ fn write_key(folder: &Path, letter: &str) -> String {
 }
 
 #[test]
-fn a_forgotten_key_writes_nothing() {
+fn missing_key_writes_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let mut store = Store::folder(folder.path());
-    let (server, _) = single(Kind::Cairn, folder.path(), &[]);
+    let (server, _) = start_single(Kind::Cairn, folder.path(), &[]);
     let key = write_key(folder.path(), "A");
     store.key = Some(key.clone());
     let history = store.take_base(&server)["history"].clone();
-    let archive = PathBuf::from(&store.place);
+    let archive = PathBuf::from(&store.location);
     let before = contents(&archive);
 
     store.key = None;
     let now = ["now", "--endpoints", server.url()];
     let former = format!("--former-encryption-key-file={key}");
-    store.refuses(&now, "--allow-unencrypted");
-    store.refuses(&[&now[..], &[&former]].concat(), "--allow-unencrypted");
-    let (port, log) = (free_port(), folder.path().join("archiver.log"));
+    store.assert_fails(&now, "--allow-unencrypted");
+    store.assert_fails(&[&now[..], &[&former]].concat(), "--allow-unencrypted");
+    let port = free_port();
+    let log = folder.path().join("archiver.log");
     let listen = format!("--listen-metrics-url=http://127.0.0.1:{port}");
     let archiver = Archiver::start(&store, &server, &log, &[&listen]);
     wait_for_page(port, "/status", 200, "--allow-unencrypted");
@@ -36,25 +37,25 @@ fn a_forgotten_key_writes_nothing() {
 
     // A later plain history does not end the check, nor does the loss of the object that names the key.
     store.ok(&[&now[..], &["--allow-unencrypted"]].concat());
-    store.refuses(&now, "--allow-unencrypted");
+    store.assert_fails(&now, "--allow-unencrypted");
     let history = history.as_str().unwrap();
     fs::remove_file(archive.join(format!("v1/{history}/history.json"))).unwrap();
-    store.refuses(&now, "--allow-unencrypted");
+    store.assert_fails(&now, "--allow-unencrypted");
 }
 
 #[test]
-fn former_keys_restore_what_they_encrypted() {
+fn former_keys_decrypt_older_histories() {
     let folder = tempfile::tempdir().unwrap();
     let mut store = Store::folder(folder.path());
-    let (server, etcdctl) = single(Kind::Cairn, folder.path(), &[]);
+    let (server, etcdctl) = start_single(Kind::Cairn, folder.path(), &[]);
     let keys = ["A", "E", "I"].map(|letter| write_key(folder.path(), letter));
     let former = keys
         .clone()
         .map(|key| format!("--former-encryption-key-file={key}"));
     store.key = Some(keys[0].clone());
     let archiver = Archiver::start(&store, &server, &folder.path().join("archiver.log"), &[]);
-    store.wait_for(1);
-    let first = store.wait_for(put(&etcdctl, "in-the-log"))["history"].clone();
+    store.wait_restorable(1);
+    let first = store.wait_restorable(put(&etcdctl, "in-the-log"))["history"].clone();
     archiver.stop();
 
     // A former key does not encrypt: the new key begins a history.
@@ -65,7 +66,7 @@ fn former_keys_restore_what_they_encrypted() {
     store.ok(&["verify"]);
 
     let history = format!("--history={}", first.as_str().unwrap());
-    store.refuses(
+    store.assert_fails(
         &["verify", &history, &former[1]],
         "--former-encryption-key-file",
     );

@@ -5,10 +5,10 @@ use e2e::{Member, client, process::wait_for_page};
 use super::{damage::objects, *};
 
 /// Restores to a snapshot that is thrown away. Returns standard output and standard error.
-fn restore(store: &Store, more: &[&str]) -> Result<String, String> {
+fn restore(store: &Store, extra_args: &[&str]) -> Result<String, String> {
     let folder = tempfile::tempdir().unwrap();
     let snapshot = format!("--snapshot={}", folder.path().join("db").display());
-    let output = store.run(&[&["restore", &snapshot], more].concat());
+    let output = store.run(&[&["restore", &snapshot], extra_args].concat());
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     if output.status.success() {
         Ok(text)
@@ -17,49 +17,49 @@ fn restore(store: &Store, more: &[&str]) -> Result<String, String> {
     }
 }
 
-fn assert_has(text: &str, words: &str) {
-    assert!(text.contains(words), "{words:?} is missing: {text}");
+fn assert_contains(text: &str, expected: &str) {
+    assert!(text.contains(expected), "{expected:?} is missing: {text}");
 }
 
 #[test]
-fn a_damaged_base_is_not_replaced_by_an_older_one() {
+fn restore_refuses_fallback_to_older_base() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::folder(folder.path());
-    let (server, etcdctl) = single(Kind::Cairn, folder.path(), &[]);
+    let (server, etcdctl) = start_single(Kind::Cairn, folder.path(), &[]);
     let bases = ["old", "new"].map(|key| {
         put(&etcdctl, key);
         store.take_base(&server)
     });
     for base in store.histories()[0]["bases"].as_array().unwrap() {
         let restored = restore(&store, &["--to", base["taken"].as_str().unwrap()]).unwrap();
-        assert_has(&restored, &format!("revision {} ", base["revision"]));
+        assert_contains(&restored, &format!("revision {} ", base["revision"]));
     }
-    assert_has(&restore(&store, &["--to", ""]).unwrap_err(), "is empty");
+    assert_contains(&restore(&store, &["--to", ""]).unwrap_err(), "is empty");
 
     let database = &objects(&store, "database")[1];
     let moved = folder.path().join("moved");
     fs::rename(database, &moved).unwrap();
     assert_eq!(store.histories()[0]["damagedBases"][0], bases[1]["name"]);
-    assert_has(&restore(&store, &[]).unwrap_err(), "does not exist");
+    assert_contains(&restore(&store, &[]).unwrap_err(), "does not exist");
     fs::rename(moved, database).unwrap();
 
     let manifest = &objects(&store, "manifest")[1];
     fs::write(manifest, "").unwrap();
     let older = format!("index={}", bases[0]["index"]);
-    assert_has(&restore(&store, &[]).unwrap_err(), &older);
-    assert_has(&restore(&store, &["--to", &older]).unwrap(), "revision 2 ");
+    assert_contains(&restore(&store, &[]).unwrap_err(), &older);
+    assert_contains(&restore(&store, &["--to", &older]).unwrap(), "revision 2 ");
     fs::remove_file(manifest).unwrap();
-    assert_has(&restore(&store, &[]).unwrap(), "has no manifest");
+    assert_contains(&restore(&store, &[]).unwrap(), "has no manifest");
 }
 
 #[test]
-fn another_history_is_not_taken_for_the_newest() {
+fn restore_picks_newest_history_or_refuses() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::folder(folder.path());
     let back_up = |token: &str, keys: usize| {
-        let own = tempfile::tempdir().unwrap();
+        let member_folder = tempfile::tempdir().unwrap();
         let flag = format!("--initial-cluster-token={token}");
-        let (server, etcdctl) = single(Kind::Cairn, own.path(), &[&flag]);
+        let (server, etcdctl) = start_single(Kind::Cairn, member_folder.path(), &[&flag]);
         for _ in 0..keys {
             put(&etcdctl, "key");
         }
@@ -69,48 +69,50 @@ fn another_history_is_not_taken_for_the_newest() {
     let first = back_up("a", 2);
     let second = back_up("a", 1);
     let restored = restore(&store, &[]).unwrap();
-    assert_has(&restored, "revision 2 ");
-    assert_has(&restored, &format!("{first} is older, but has higher"));
+    assert_contains(&restored, "revision 2 ");
+    assert_contains(&restored, &format!("{first} is older, but has higher"));
 
     // The other objects of a history do not need its description.
     for id in [&first, &second] {
         let path = &objects(&store, &format!("{id}/history.json"))[0];
-        let whole = fs::read(path).unwrap();
+        let intact = fs::read(path).unwrap();
         fs::write(path, "").unwrap();
-        assert_has(&restore(&store, &[]).unwrap(), "revision 2 ");
-        assert_has(
+        assert_contains(&restore(&store, &[]).unwrap(), "revision 2 ");
+        assert_contains(
             &restore(&store, &["--history", &first]).unwrap(),
             "revision 3 ",
         );
-        assert_has(&store.ok(&["list"]), "history.json is DAMAGED");
-        fs::write(path, whole).unwrap();
+        assert_contains(&store.ok(&["list"]), "history.json is DAMAGED");
+        fs::write(path, intact).unwrap();
     }
 
     let other = back_up("b", 0);
-    assert_has(&restore(&store, &[]).unwrap_err(), "two clusters");
-    assert_has(
+    assert_contains(&restore(&store, &[]).unwrap_err(), "two clusters");
+    assert_contains(
         &restore(&store, &["--history", &other]).unwrap(),
         "revision 1 ",
     );
     fs::write(&objects(&store, &format!("{other}/bases"))[1], "").unwrap();
-    assert_has(&restore(&store, &[]).unwrap_err(), "missing or damaged");
+    assert_contains(&restore(&store, &[]).unwrap_err(), "missing or damaged");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recreated_cluster_with_the_same_last_entry_begins_a_history() {
+async fn recreated_cluster_with_same_last_entry_starts_history() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::folder(folder.path());
     let members = ["a", "b"].map(|name| Member::new(Kind::Cairn, name));
     let mut bases = Vec::new();
     for owner in ["first", "second"] {
-        let own = tempfile::tempdir().unwrap();
-        let servers = Server::found(own.path(), &members);
-        let (url, ids) = (servers[0].url(), client::ids(&servers).await);
+        let member_folder = tempfile::tempdir().unwrap();
+        let servers = Server::found(member_folder.path(), &members);
+        let url = servers[0].url();
+        let ids = client::ids(&servers).await;
         let port = url.rsplit_once(':').unwrap().1.parse().unwrap();
         wait_for_page(port, "/version", 200, r#""etcdcluster":"3.7"#);
+
         let elect = async || {
             let leader = usize::from(client::leader(url).await == ids[1]);
-            client::lead(servers[leader].url(), ids[1 - leader]).await;
+            client::transfer_leadership(servers[leader].url(), ids[1 - leader]).await;
             client::get(url, "owner", false).await;
         };
         // Both logs end with the entry of an election, at the same index and in the same term.
@@ -121,6 +123,7 @@ async fn a_recreated_cluster_with_the_same_last_entry_begins_a_history() {
             client::put(url, "owner", owner).await;
         }
         elect().await;
+
         bases.push(store.take_base(&servers[0]));
         // The same cluster is recognized.
         assert_eq!(
@@ -128,10 +131,11 @@ async fn a_recreated_cluster_with_the_same_last_entry_begins_a_history() {
             bases[bases.len() - 1]["history"]
         );
     }
-    let ends = objects(&store, "manifest").into_iter().map(|path| {
+
+    let last_entries = objects(&store, "manifest").into_iter().map(|path| {
         let manifest = json(&fs::read_to_string(path).unwrap());
         ["index", "term", "checksum"].map(|field| manifest[field].as_u64().unwrap())
     });
-    assert_eq!(ends.collect::<Vec<_>>(), [[31, 7, 0]; 4]);
+    assert_eq!(last_entries.collect::<Vec<_>>(), [[31, 7, 0]; 4]);
     assert_ne!(bases[0]["history"], bases[1]["history"]);
 }

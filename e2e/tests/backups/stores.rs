@@ -16,22 +16,22 @@ use parking_lot::Mutex;
 use super::*;
 
 /// What happens to a request.
-enum Fate {
+enum Action {
     Pass,
     Slow,
-    Answer(u16, &'static str),
+    Respond(u16, &'static str),
     CutRequest,
     CutResponse,
     WrongETag,
 }
 
-const UNAVAILABLE: Fate = Fate::Answer(
+const UNAVAILABLE: Action = Action::Respond(
     503,
     "<Error><Code>SlowDown</Code><Message>Later.</Message></Error>",
 );
 
-/// Chooses a fate from the head of a request and the number of earlier requests.
-type Rule = fn(&str, usize) -> Fate;
+/// Chooses an action from the head of a request and the number of earlier requests.
+type Rule = fn(&str, usize) -> Action;
 
 /// The rule, and the heads of all requests so far.
 #[derive(Clone)]
@@ -39,12 +39,12 @@ struct Proxy(Arc<Mutex<(Rule, Vec<String>)>>);
 
 impl Proxy {
     /// Routes all further requests to `store` through the proxy.
-    fn before(store: &mut Store, rule: Rule) -> Self {
+    fn start_for(store: &mut Store, rule: Rule) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let own = format!("http://{}", listener.local_addr().unwrap());
+        let proxy_url = format!("http://{}", listener.local_addr().unwrap());
         let server = store
             .variables
-            .insert("AWS_ENDPOINT_URL", own)
+            .insert("AWS_ENDPOINT_URL", proxy_url)
             .unwrap()
             .replace("http://", "");
         let proxy = Self(Arc::new(Mutex::new((rule, Vec::new()))));
@@ -66,8 +66,8 @@ impl Proxy {
         self.0.lock().0 = rule;
     }
 
-    fn has_seen(&self, words: &str) -> bool {
-        self.0.lock().1.iter().any(|head| head.contains(words))
+    fn has_seen(&self, substring: &str) -> bool {
+        self.0.lock().1.iter().any(|head| head.contains(substring))
     }
 
     /// One request for each connection.
@@ -79,36 +79,39 @@ impl Proxy {
             .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
         let mut body = vec![0; length.unwrap_or_default()];
         reader.read_exact(&mut body)?;
-        let fate = {
+
+        let action = {
             let (rule, heads) = &mut *self.0.lock();
             heads.push(head.clone());
             rule(&head, heads.len())
         };
-        match fate {
-            Fate::Answer(code, body) => {
+        match action {
+            Action::Respond(code, body) => {
                 return write!(
                     client,
                     "HTTP/1.1 {code} X\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
                     body.len()
                 );
             }
-            Fate::Slow => sleep(Duration::from_millis(300)),
+            Action::Slow => sleep(Duration::from_millis(300)),
             _ => {}
         }
+
         let mut server = TcpStream::connect(server)?;
         write!(server, "{head}connection: close\r\n\r\n")?;
-        if matches!(fate, Fate::CutRequest) {
+        if matches!(action, Action::CutRequest) {
             return server.write_all(&body[..body.len() / 2]);
         }
         server.write_all(&body)?;
         let mut response = Vec::new();
         server.read_to_end(&mut response)?;
+
         let etag = response
             .windows(7)
             .position(|name| name.eq_ignore_ascii_case(b"etag: \""));
-        match (fate, etag) {
-            (Fate::CutResponse, _) => response.truncate(response.len().saturating_sub(9)),
-            (Fate::WrongETag, Some(at)) => response[at + 7] = b'x',
+        match (action, etag) {
+            (Action::CutResponse, _) => response.truncate(response.len().saturating_sub(9)),
+            (Action::WrongETag, Some(offset)) => response[offset + 7] = b'x',
             _ => {}
         }
         client.write_all(&response)
@@ -117,10 +120,11 @@ impl Proxy {
 
 /// Reads an HTTP head, without its final empty line.
 fn read_head(reader: &mut impl BufRead) -> io::Result<String> {
-    let lines = reader
+    reader
         .lines()
-        .take_while(|line| !line.as_ref().is_ok_and(String::is_empty));
-    lines.map(|line| Ok(line? + "\r\n")).collect()
+        .take_while(|line| !line.as_ref().is_ok_and(String::is_empty))
+        .map(|line| Ok(line? + "\r\n"))
+        .collect()
 }
 
 fn start_with_status(store: &Store, server: &Server, folder: &Path) -> (Archiver, u16) {
@@ -137,29 +141,31 @@ fn wait_healthy(port: u16) {
 }
 
 #[test]
-fn a_store_that_fails_now_and_then_loses_nothing() {
+fn flaky_store_loses_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let mut store = Store::s3(folder.path(), &[]);
-    let proxy = Proxy::before(&mut store, |head, count| match count % 7 {
+    let proxy = Proxy::start_for(&mut store, |head, count| match count % 7 {
         0 => UNAVAILABLE,
-        2 | 3 if head.starts_with("PUT") => Fate::CutRequest,
-        4 if head.starts_with("PUT") || head.contains(".enc HTTP") => Fate::CutResponse,
-        5 => Fate::Slow,
+        2 | 3 if head.starts_with("PUT") => Action::CutRequest,
+        4 if head.starts_with("PUT") || head.contains(".enc HTTP") => Action::CutResponse,
+        5 => Action::Slow,
         // The client sends the ETag of each part back to the store.
-        _ if head.contains("partNumber") => Fate::Pass,
-        _ => Fate::WrongETag,
+        _ if head.contains("partNumber") => Action::Pass,
+        _ => Action::WrongETag,
     });
-    let (server, etcdctl) = single(Kind::Cairn, folder.path(), &[]);
+
+    let (server, etcdctl) = start_single(Kind::Cairn, folder.path(), &[]);
     let (archiver, port) = start_with_status(&store, &server, folder.path());
     wait_healthy(port);
     put(&etcdctl, "key");
     wait_for_page(port, "/metrics", 200, "cairn_backup_log_objects_total 1");
     archiver.stop();
+
     proxy.set(|_, count| {
         if count % 3 == 0 {
             UNAVAILABLE
         } else {
-            Fate::WrongETag
+            Action::WrongETag
         }
     });
     let (_server, restored) = store.start_restored(&folder.path().join("restored"), &[]);
@@ -171,14 +177,15 @@ fn a_store_that_fails_now_and_then_loses_nothing() {
 }
 
 #[test]
-fn an_outage_of_the_store_is_reported_and_its_gap_is_closed() {
+fn store_outage_is_reported_and_gap_closed() {
     let folder = tempfile::tempdir().unwrap();
     let mut store = Store::s3(folder.path(), &[]);
-    let proxy = Proxy::before(&mut store, |_, _| Fate::Pass);
-    let flags = short(Kind::Cairn);
-    let (server, etcdctl) = single(Kind::Cairn, folder.path(), &[&flags[0], &flags[1]]);
+    let proxy = Proxy::start_for(&mut store, |_, _| Action::Pass);
+    let flags = short_log_flags(Kind::Cairn);
+    let (server, etcdctl) = start_single(Kind::Cairn, folder.path(), &[&flags[0], &flags[1]]);
     let (_archiver, port) = start_with_status(&store, &server, folder.path());
     wait_healthy(port);
+
     proxy.set(|_, _| UNAVAILABLE);
     // More than the archiver may buffer: a gap shows that it stopped reading.
     let value = "x".repeat(1 << 20);
@@ -186,15 +193,17 @@ fn an_outage_of_the_store_is_reported_and_its_gap_is_closed() {
         ok(etcdctl.run_with(&["put", "long"], &value));
     }
     wait_for_page(port, "/status", 200, "SlowDown");
+
     let truncations = || server.log().matches("compacted Raft logs").count();
     let before = truncations();
     wait_until("a truncated log", || {
         ok(etcdctl.run_with(&["put", "long"], &value[..100_000]));
         truncations() > before + 1
     });
+
     let last = put(&etcdctl, "last");
-    proxy.set(|_, _| Fate::Pass);
-    let history = store.wait_for(last);
+    proxy.set(|_, _| Action::Pass);
+    let history = store.wait_restorable(last);
     assert_eq!(
         history["restorable"].as_array().unwrap().len(),
         2,
@@ -210,20 +219,22 @@ fn an_outage_of_the_store_is_reported_and_its_gap_is_closed() {
 }
 
 #[test]
-fn settings_reach_the_store_and_wrong_ones_are_refused() {
+fn store_settings_apply_and_wrong_ones_fail() {
     let folder = tempfile::tempdir().unwrap();
     let mut store = Store::s3(folder.path(), &[]);
-    let (server, _) = single(Kind::Cairn, folder.path(), &[]);
+    let (server, _) = start_single(Kind::Cairn, folder.path(), &[]);
     let now = ["now", "--endpoints", server.url()];
-    let proxy = Proxy::before(&mut store, |_, _| {
-        Fate::Answer(
+    let proxy = Proxy::start_for(&mut store, |_, _| {
+        Action::Respond(
             403,
             "<Error><Code>AccessDenied</Code><Message>No.</Message></Error>",
         )
     });
-    store.refuses(&now, "could not list s3://backups/clusters/a");
-    proxy.set(|_, _| Fate::Pass);
-    store.refuses(&["list"], "there is no archive");
+    store.assert_fails(&now, "could not list s3://backups/clusters/a");
+
+    proxy.set(|_, _| Action::Pass);
+    store.assert_fails(&["list"], "there is no archive");
+
     store
         .variables
         .insert("AWS_SSE_KMS_KEY_ID", "alias/backups".to_owned());
@@ -237,8 +248,9 @@ fn settings_reach_the_store_and_wrong_ones_are_refused() {
     {
         assert!(head.contains("aws-kms-key-id: alias/backups"), "{head}");
     }
-    store.place = "s3://typo".to_owned();
-    store.refuses(&now, "NoSuchBucket");
+
+    store.location = "s3://typo".to_owned();
+    store.assert_fails(&now, "NoSuchBucket");
 
     // A web identity. The proxy is the token service.
     let token = folder.path().join("token");
@@ -256,31 +268,31 @@ fn settings_reach_the_store_and_wrong_ones_are_refused() {
     ]);
     proxy.set(|head, _| {
         if head.contains("WebIdentityToken=of-the-pod") {
-            Fate::Answer(200, "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials>\
+            Action::Respond(200, "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials>\
                  <AccessKeyId>temporary</AccessKeyId><SecretAccessKey>s</SecretAccessKey><SessionToken>session</SessionToken>\
                  <Expiration>2100-01-01T00:00:00Z</Expiration></Credentials></AssumeRoleWithWebIdentityResult>\
                  </AssumeRoleWithWebIdentityResponse>")
         } else {
-            Fate::Answer(200, "<ListBucketResult></ListBucketResult>")
+            Action::Respond(200, "<ListBucketResult></ListBucketResult>")
         }
     });
-    store.refuses(&["list"], "there is no archive");
+    store.assert_fails(&["list"], "there is no archive");
     assert!(
         proxy.has_seen("Credential=temporary/") && proxy.has_seen("x-amz-security-token: session")
     );
 }
 
 #[test]
-fn a_bucket_with_object_lock_takes_uploads_and_refusals_keep_their_reason() {
+fn object_lock_uploads_work_and_errors_keep_reason() {
     let folder = tempfile::tempdir().unwrap();
     let mut store = Store::s3(folder.path(), &[]);
-    let (server, _) = single(Kind::Cairn, folder.path(), &[]);
+    let (server, _) = start_single(Kind::Cairn, folder.path(), &[]);
     // Amazon's rule. The real store behind the proxy checks the sum and the signature.
-    let proxy = Proxy::before(&mut store, |head, _| {
+    let proxy = Proxy::start_for(&mut store, |head, _| {
         if head.starts_with("PUT") && !head.contains("SignedHeaders=content-md5;") {
-            Fate::Answer(400, "<Error><Code>InvalidRequest</Code></Error>")
+            Action::Respond(400, "<Error><Code>InvalidRequest</Code></Error>")
         } else {
-            Fate::Pass
+            Action::Pass
         }
     });
     store.take_base(&server);
@@ -288,30 +300,30 @@ fn a_bucket_with_object_lock_takes_uploads_and_refusals_keep_their_reason() {
 
     let now = ["now", "--endpoints", server.url()];
     proxy.set(|head, _| match head.split(' ').next() {
-        Some("PUT") => Fate::Answer(
+        Some("PUT") => Action::Respond(
             403,
             "<Error><Code>AccessDenied</Code><Message>No kms:GenerateDataKey</Message></Error>",
         ),
-        _ => Fate::Pass,
+        _ => Action::Pass,
     });
-    store.refuses(&now, "No kms:GenerateDataKey (AccessDenied)");
+    store.assert_fails(&now, "No kms:GenerateDataKey (AccessDenied)");
     assert!(proxy.has_seen("DELETE "), "the upload is not aborted");
     proxy.set(|head, _| {
         if head.contains("history.json") {
-            Fate::Answer(404, "<Error><Code>NoSuchBucket</Code></Error>")
+            Action::Respond(404, "<Error><Code>NoSuchBucket</Code></Error>")
         } else {
-            Fate::Pass
+            Action::Pass
         }
     });
-    store.refuses(&["list"], "NoSuchBucket");
+    store.assert_fails(&["list"], "NoSuchBucket");
 
     // A policy that allows only the prefix as it was typed.
-    store.place = "s3://backups/a~".to_owned();
+    store.location = "s3://backups/a~".to_owned();
     proxy.set(|head, _| {
         if head.contains("a%257E") {
-            Fate::Answer(403, "<Error><Code>AccessDenied</Code></Error>")
+            Action::Respond(403, "<Error><Code>AccessDenied</Code></Error>")
         } else {
-            Fate::Pass
+            Action::Pass
         }
     });
     store.take_base(&server);
@@ -319,7 +331,7 @@ fn a_bucket_with_object_lock_takes_uploads_and_refusals_keep_their_reason() {
 }
 
 #[test]
-fn a_store_with_a_private_ca_is_used_and_pruned() {
+fn store_with_private_ca_is_used_and_pruned() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("private");
     let pair = ca.issue(folder.path(), "s3", &Issue::default());
@@ -330,20 +342,19 @@ fn a_store_with_a_private_ca_is_used_and_pruned() {
     let mut store = Store::s3(folder.path(), &flags);
     let bundle = folder.path().join("ca.crt");
     fs::write(&bundle, ca.pem()).unwrap();
-    store
-        .variables
-        .get_mut("AWS_ENDPOINT_URL")
-        .unwrap()
-        .insert(4, 's');
-    store.refuses(&["list"], "certificate");
+
+    store.replace_in_endpoint("http://", "https://");
+    store.assert_fails(&["list"], "certificate");
     store
         .variables
         .insert("AWS_CA_BUNDLE", bundle.display().to_string());
-    let (server, etcdctl) = single(Kind::Cairn, folder.path(), &[]);
+
+    let (server, etcdctl) = start_single(Kind::Cairn, folder.path(), &[]);
     for key in ["a", "b", "c", "d"] {
         put(&etcdctl, key);
         store.take_base(&server);
     }
+
     // Retention also depends on the member's clock, which the member records once a second.
     sleep(Duration::from_secs(2));
     let _archiver = Archiver::start(
@@ -363,24 +374,31 @@ fn a_store_with_a_private_ca_is_used_and_pruned() {
 }
 
 #[test]
-fn full_disks_are_reported_and_leave_nothing_half_done() {
-    let (folder, volume) = (tempfile::tempdir().unwrap(), Volume::new(4 << 20));
+fn full_disk_is_reported_without_partial_objects() {
+    let folder = tempfile::tempdir().unwrap();
+    let volume = Volume::new(4 << 20);
     let store = Store::folder(volume.path());
-    let (server, etcdctl) = single(Kind::Cairn, folder.path(), &[]);
+    let (server, etcdctl) = start_single(Kind::Cairn, folder.path(), &[]);
     let (_archiver, port) = start_with_status(&store, &server, folder.path());
-    store.wait_for(1);
+    store.wait_restorable(1);
     wait_for_page(port, "/status", 200, "ArchiveNearlyFull");
     let filler = volume.path().join("filler");
     fs::write(&filler, vec![0; 8 << 20]).unwrap_err();
     let last = put(&etcdctl, "key");
-    store.refuses(&["now", "--endpoints", server.url()], "No space left");
+    store.assert_fails(&["now", "--endpoints", server.url()], "No space left");
     let target = volume.path().join("restored");
-    store.refuses(
+    store.assert_fails(
         &["restore", "--data-dir", target.to_str().unwrap()],
         "temporary files need",
     );
     wait_for_page(port, "/status", 200, "StoreFailing");
     fs::remove_file(filler).unwrap();
-    assert_eq!(store.wait_for(last)["bases"].as_array().unwrap().len(), 1);
+    assert_eq!(
+        store.wait_restorable(last)["bases"]
+            .as_array()
+            .unwrap()
+            .len(),
+        1
+    );
     assert_eq!(fs::read_dir(volume.path()).unwrap().count(), 1);
 }

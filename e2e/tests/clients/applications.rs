@@ -7,16 +7,15 @@ mod tooz;
 
 use std::{
     path::{Path, PathBuf},
-    process::Command,
     time::{Duration, Instant},
 };
 
 use e2e::{Etcdctl, Kind, Member, Server, etcdctl::ok, tool};
 
-use crate::clients::libraries::{FETCH, fetched, run, secured};
+use crate::clients::libraries::{fetch_pinned, install_python_packages, write_tls_files};
 
 /// How long an application may take for a step on a busy machine.
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ROOT_PASSWORD: &str = "rootpw";
 
@@ -31,7 +30,7 @@ impl Cluster {
     /// Starts a cluster with root and the user `name`, which has full access below `prefix`.
     fn start(name: &str, password: &str, prefix: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let (bundle, flags) = secured(folder.path());
+        let (bundle, flags) = write_tls_files(folder.path());
         let members =
             ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name).with_tls(flags.clone()));
         let servers = Server::found(folder.path(), &members);
@@ -40,6 +39,7 @@ impl Cluster {
             bundle,
             servers,
         };
+
         let etcdctl = cluster.etcdctl(0);
         let root = format!("--new-user-password={ROOT_PASSWORD}");
         let user = format!("--new-user-password={password}");
@@ -70,38 +70,28 @@ impl Cluster {
 
     /// The members' addresses without their scheme, separated by commas.
     fn hosts(&self) -> String {
-        let hosts = self.servers.iter().map(|server| {
-            let url = server.url();
-            url.strip_prefix("https://").unwrap()
-        });
+        let hosts = self
+            .servers
+            .iter()
+            .map(|server| server.url().strip_prefix("https://").unwrap());
         hosts.collect::<Vec<&str>>().join(",")
     }
 
     /// The index of the leader.
     fn leader(&self) -> usize {
         let user = format!("--user=root:{ROOT_PASSWORD}");
-        let leads = |member: &usize| {
+        let is_leader = |member: &usize| {
             let status = self.etcdctl(*member).status(&[&user]);
             status["leader"] == status["header"]["member_id"]
         };
-        (0..self.servers.len()).find(leads).expect("a leader")
+        (0..self.servers.len()).find(is_leader).expect("a leader")
     }
 }
 
 /// A Python with the packages that the applications need.
 fn python() -> PathBuf {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("applications");
-    let folder = fetched(&sources, &["requirements.txt"], |folder| {
-        let mut make = Command::new("python3");
-        make.args(["-m", "venv"]).arg(folder.join("venv"));
-        run(make, folder, FETCH);
-        let mut install = Command::new(folder.join("venv/bin/pip"));
-        install
-            .args(["install", "--disable-pip-version-check", "--no-deps", "-r"])
-            .arg(folder.join("requirements.txt"));
-        run(install, folder, FETCH);
-    });
-    folder.join("venv/bin")
+    fetch_pinned(&sources, &["requirements.txt"], install_python_packages).join("venv/bin")
 }
 
 /// Waits until `found` returns `expected`.
@@ -113,7 +103,7 @@ fn wait_for<T: PartialEq + std::fmt::Debug>(what: &str, expected: T, mut found: 
             return;
         }
         assert!(
-            began.elapsed() < LIMIT,
+            began.elapsed() < TIMEOUT,
             "{what}: {found:?}, not {expected:?}"
         );
         std::thread::sleep(POLL_INTERVAL);

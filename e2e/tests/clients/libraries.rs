@@ -17,24 +17,23 @@ use e2e::{
 };
 
 /// How long a program may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 /// Timeout for downloading a program's dependencies.
-pub(crate) const FETCH: Duration = Duration::from_secs(500);
-/// The poll interval.
+pub(crate) const FETCH_TIMEOUT: Duration = Duration::from_secs(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-const ROOT: &str = "rootpw";
-const APP: &str = "apppw";
+const ROOT_PASSWORD: &str = "rootpw";
+const APP_PASSWORD: &str = "apppw";
 
 /// A server with TLS, root, and the user `app`, which has full access below `app/`.
-struct Guarded {
+struct SecuredServer {
     folder: tempfile::TempDir,
     bundle: PathBuf,
     server: Server,
 }
 
 /// Writes a CA file to `folder`. Returns its path, and the flags of a server with a certificate from that CA.
-pub(crate) fn secured(folder: &Path) -> (PathBuf, Vec<String>) {
+pub(crate) fn write_tls_files(folder: &Path) -> (PathBuf, Vec<String>) {
     let ca = Authority::new("ca");
     let bundle = folder.join("ca.crt");
     replace(&bundle, ca.pem().as_bytes());
@@ -52,20 +51,21 @@ pub(crate) fn secured(folder: &Path) -> (PathBuf, Vec<String>) {
     (bundle, flags)
 }
 
-impl Guarded {
+impl SecuredServer {
     fn start(kind: Kind, etcdctl: &Path) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let (bundle, flags) = secured(folder.path());
+        let (bundle, flags) = write_tls_files(folder.path());
         let member = Member::new(kind, "m").with_tls(flags);
         let mut server = member.launch(folder.path(), &[&member], "new");
         server.wait_ready();
+
         let etcdctl = Etcdctl::new(etcdctl, server.url()).with_ca(&bundle);
         for command in [
             &[
                 "user",
                 "add",
                 "root",
-                &format!("--new-user-password={ROOT}"),
+                &format!("--new-user-password={ROOT_PASSWORD}"),
             ][..],
             &["user", "grant-role", "root", "root"],
             &["role", "add", "app"],
@@ -77,7 +77,12 @@ impl Guarded {
                 "app/",
                 "--prefix",
             ],
-            &["user", "add", "app", &format!("--new-user-password={APP}")],
+            &[
+                "user",
+                "add",
+                "app",
+                &format!("--new-user-password={APP_PASSWORD}"),
+            ],
             &["user", "grant-role", "app", "app"],
             &["auth", "enable"],
         ] {
@@ -95,9 +100,9 @@ impl Guarded {
         command
             .arg(self.server.url())
             .arg(&self.bundle)
-            .args(["app", APP, ROOT])
+            .args(["app", APP_PASSWORD, ROOT_PASSWORD])
             .arg(self.folder.path());
-        run(command, self.folder.path(), LIMIT)
+        run(command, self.folder.path(), TIMEOUT)
     }
 }
 
@@ -111,6 +116,7 @@ pub(crate) fn run(mut command: Command, folder: &Path, limit: Duration) -> Strin
         .spawn()
         .unwrap_or_else(|error| panic!("could not run {command:?}: {error}"));
     let [output, errors] = [output, errors].map(|path| move || fs::read_to_string(&path).unwrap());
+
     let began = Instant::now();
     let status = loop {
         if let Some(status) = child.try_wait().unwrap() {
@@ -124,6 +130,7 @@ pub(crate) fn run(mut command: Command, folder: &Path, limit: Duration) -> Strin
         }
         std::thread::sleep(POLL_INTERVAL);
     };
+
     let output = output();
     assert!(
         status.success(),
@@ -133,19 +140,19 @@ pub(crate) fn run(mut command: Command, folder: &Path, limit: Duration) -> Strin
     output
 }
 
-/// Runs a program against both servers. It must print the same output, of at least `lines` lines.
-fn same(program: impl Fn() -> Command, lines: usize) {
-    same_by(|guarded| guarded.run_program(program()), lines);
+/// Runs a program against both servers. It must print the same output, of at least `min_lines` lines.
+fn assert_same_output(program: impl Fn() -> Command, min_lines: usize) {
+    assert_same_transcript(|secured| secured.run_program(program()), min_lines);
 }
 
-fn same_by(run_program: impl Fn(&Guarded) -> String, lines: usize) {
+fn assert_same_transcript(run_program: impl Fn(&SecuredServer) -> String, min_lines: usize) {
     let etcdctl = tool("etcdctl");
     let [etcd, cairn] = [Kind::Etcd, Kind::Cairn].map(|kind| {
-        let guarded = Guarded::start(kind, &etcdctl);
+        let secured = SecuredServer::start(kind, &etcdctl);
         let began = Instant::now();
-        let output = run_program(&guarded);
+        let output = run_program(&secured);
         println!("{kind:?}: {:?}", began.elapsed());
-        let log = guarded.server.log();
+        let log = secured.server.log();
         // etcd logs some rejected requests as errors.
         assert!(
             kind == Kind::Etcd || !log.contains("\"level\":\"error\""),
@@ -154,28 +161,30 @@ fn same_by(run_program: impl Fn(&Guarded) -> String, lines: usize) {
         output
     });
     assert_eq!(etcd, cairn, "etcd left, cairn right");
-    assert!(etcd.lines().count() >= lines, "{etcd}");
+    assert!(etcd.lines().count() >= min_lines, "{etcd}");
 }
 
 /// The folder with the programs of a language.
 fn sources(language: &str) -> PathBuf {
-    let own = Path::new(env!("CARGO_MANIFEST_DIR"));
-    own.join("clients").join(language)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("clients")
+        .join(language)
 }
 
 /// A folder with the dependencies that the files in `sources` pin. `fetch` fills it whenever the pins have changed.
-pub(crate) fn fetched(sources: &Path, pins: &[&str], fetch: impl Fn(&Path)) -> PathBuf {
+pub(crate) fn fetch_pinned(sources: &Path, pins: &[&str], fetch: impl Fn(&Path)) -> PathBuf {
     let folder = target_folder()
         .join("clients")
         .join(sources.file_name().unwrap());
-    let wanted: String = pins
+    let pinned: String = pins
         .iter()
         .map(|pin| fs::read_to_string(sources.join(pin)).unwrap())
         .collect();
-    let done = folder.join("done");
-    if fs::read_to_string(&done).is_ok_and(|had| had == wanted) {
+    let stamp = folder.join("done");
+    if fs::read_to_string(&stamp).is_ok_and(|installed| installed == pinned) {
         return folder;
     }
+
     // It may not be there.
     let _ = fs::remove_dir_all(&folder);
     fs::create_dir_all(&folder).unwrap();
@@ -183,8 +192,20 @@ pub(crate) fn fetched(sources: &Path, pins: &[&str], fetch: impl Fn(&Path)) -> P
         fs::copy(sources.join(pin), folder.join(pin)).unwrap();
     }
     fetch(&folder);
-    replace(&done, wanted.as_bytes());
+    replace(&stamp, pinned.as_bytes());
     folder
+}
+
+/// Installs what the `requirements.txt` in a folder pins, into a virtual environment in that folder.
+pub(crate) fn install_python_packages(folder: &Path) {
+    let mut create = Command::new("python3");
+    create.args(["-m", "venv"]).arg(folder.join("venv"));
+    run(create, folder, FETCH_TIMEOUT);
+    let mut install = Command::new(folder.join("venv/bin/pip"));
+    install
+        .args(["install", "--disable-pip-version-check", "--no-deps", "-r"])
+        .arg(folder.join("requirements.txt"));
+    run(install, folder, FETCH_TIMEOUT);
 }
 
 /// Installs what the `package-lock.json` in a folder pins.
@@ -193,28 +214,23 @@ pub(crate) fn install_npm_packages(folder: &Path) {
     install
         .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
         .current_dir(folder);
-    run(install, folder, FETCH);
+    run(install, folder, FETCH_TIMEOUT);
 }
 
 // The tests of `recipes` use these folders at the same time, so each one is filled only once.
 
 /// The folder with the virtual environment of the Python client.
 pub(crate) static PYTHON: LazyLock<PathBuf> = LazyLock::new(|| {
-    fetched(&sources("python"), &["requirements.txt"], |folder| {
-        let mut make = Command::new("python3");
-        make.args(["-m", "venv"]).arg(folder.join("venv"));
-        run(make, folder, FETCH);
-        let mut install = Command::new(folder.join("venv/bin/pip"));
-        install
-            .args(["install", "--disable-pip-version-check", "--no-deps", "-r"])
-            .arg(folder.join("requirements.txt"));
-        run(install, folder, FETCH);
-    })
+    fetch_pinned(
+        &sources("python"),
+        &["requirements.txt"],
+        install_python_packages,
+    )
 });
 
 /// The folder with the `node_modules` of the Node client.
 pub(crate) static NODE: LazyLock<PathBuf> = LazyLock::new(|| {
-    fetched(
+    fetch_pinned(
         &sources("node"),
         &["package.json", "package-lock.json"],
         install_npm_packages,
@@ -223,20 +239,20 @@ pub(crate) static NODE: LazyLock<PathBuf> = LazyLock::new(|| {
 
 /// The folder with the Java program and the client's libraries.
 pub(crate) static JAVA: LazyLock<PathBuf> = LazyLock::new(|| {
-    fetched(&sources("java"), &["pom.xml", "Main.java"], |folder| {
+    fetch_pinned(&sources("java"), &["pom.xml", "Main.java"], |folder| {
         let mut build = Command::new("mvn");
         build
             .args(["--batch-mode", "--quiet"])
             .args(["compiler:compile", "dependency:copy-dependencies"])
             .current_dir(folder);
-        run(build, folder, FETCH);
+        run(build, folder, FETCH_TIMEOUT);
     })
 });
 
 #[test]
 fn go_with_all_its_packages() {
     let binary = tool("clients/go");
-    same(|| Command::new(&binary), 100);
+    assert_same_output(|| Command::new(&binary), 100);
 }
 
 #[test]
@@ -247,7 +263,7 @@ fn python() {
         command.arg(sources("python").join("main.py"));
         command
     };
-    same(program, 35);
+    assert_same_output(program, 35);
 }
 
 #[test]
@@ -260,7 +276,7 @@ fn node() {
         command.arg(folder.join("main.js"));
         command
     };
-    same(program, 35);
+    assert_same_output(program, 35);
 }
 
 #[test]
@@ -276,17 +292,17 @@ fn java() {
             .arg("Main");
         command
     };
-    same(program, 35);
+    assert_same_output(program, 35);
 }
 
 #[test]
 fn rust() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let run_program = |guarded: &Guarded| {
+    let run_program = |secured: &SecuredServer| {
         runtime.block_on(async {
-            let output = rust::run(guarded.server.url(), &guarded.bundle);
-            tokio::time::timeout(LIMIT, output).await.unwrap()
+            let output = rust::run(secured.server.url(), &secured.bundle);
+            tokio::time::timeout(TIMEOUT, output).await.unwrap()
         })
     };
-    same_by(run_program, 20);
+    assert_same_transcript(run_program, 20);
 }

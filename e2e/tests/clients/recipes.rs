@@ -18,29 +18,35 @@ use e2e::{Kind, Server};
 use store::Store;
 
 /// A TTL that never runs out during a test.
-const LONG: i64 = 600;
+const LONG_TTL: i64 = 600;
 /// A TTL that tests wait for. On a busy machine such a lease can expire at any time, and the tests allow for that.
-const SHORT: i64 = 3;
+const SHORT_TTL: i64 = 3;
 
 /// The language under test, and a rival in another language.
 #[derive(Clone, Copy)]
 struct Pair<'a> {
     store: &'a Store,
-    own: &'a Driver,
+    driver: &'a Driver,
     rival: &'a Driver,
 }
 
 impl Pair<'_> {
     /// A name for a lock, a queue or a service that no other story or language uses.
     fn name(&self, story: &str) -> String {
-        format!("{story}-{:?}", self.own.language)
+        format!("{story}-{:?}", self.driver.language)
     }
 }
 
-/// Pairs each of `own` with the next language of `rivals`.
-fn pairs<'a>(store: &'a Store, own: &'a [Driver], rivals: &'a [Driver]) -> Vec<Pair<'a>> {
-    let both = own.iter().zip(rivals.iter().cycle().skip(1));
-    both.map(|(own, rival)| Pair { store, own, rival })
+/// Pairs each of `drivers` with the next language of `rivals`.
+fn pairs<'a>(store: &'a Store, drivers: &'a [Driver], rivals: &'a [Driver]) -> Vec<Pair<'a>> {
+    drivers
+        .iter()
+        .zip(rivals.iter().cycle().skip(1))
+        .map(|(driver, rival)| Pair {
+            store,
+            driver,
+            rival,
+        })
         .collect()
 }
 
@@ -54,11 +60,14 @@ fn run_all(kind: Kind) {
             Driver::start(language, &url, &log)
         })
     };
-    let (steady, faulty) = (start("steady"), start("faulty"));
+    let steady = start("steady");
+    let faulty = start("faulty");
+
     let store = &Store::connect(&url);
     for pair in pairs(store, &steady, &steady) {
         stories::watches_are_closed(pair, &url);
     }
+
     thread::scope(|scope| {
         for pair in pairs(store, &faulty, &steady) {
             scope.spawn(move || faults::pause_and_kill(pair));
@@ -77,6 +86,7 @@ fn run_all(kind: Kind) {
         stories::all_share_a_queue(store, &steady);
         run_example(store, &url, folder.path());
     });
+
     faults::outage(&pairs(store, &steady, &steady), &mut server);
 }
 

@@ -25,31 +25,31 @@ use proto::etcdserverpb::{
 };
 
 /// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 /// How long healthy members are observed.
-const WATCHED: Duration = Duration::from_secs(20);
+const OBSERVATION_TIME: Duration = Duration::from_secs(20);
 const NAMES: [&str; 3] = ["a", "b", "c"];
 /// The value of a row, and its value on the corrupted member.
-const RIGHT: &str = "the right value";
-const WRONG: &str = "the wrong value";
+const INTACT_VALUE: &str = "the right value";
+const CORRUPT_VALUE: &str = "the wrong value";
 const KEY: &str = "a/key";
 /// Flags for the periodic check of all keys, and for the check of compaction hashes.
-const KEYS: &[&str] = &["--corrupt-check-time=500ms"];
-const COMPACTIONS: &[&str] = &[
+const PERIODIC_CHECK: &[&str] = &["--corrupt-check-time=500ms"];
+const COMPACTION_CHECK: &[&str] = &[
     "--feature-gates=CompactHashCheck=true",
     "--compact-hash-check-time=500ms",
 ];
-const INITIAL: &[&str] = &["--feature-gates=InitialCorruptCheck=true"];
+const INITIAL_CHECK: &[&str] = &["--feature-gates=InitialCorruptCheck=true"];
 const INCONSISTENT: &str = "found data inconsistency with peers";
 
 /// The data directories of a stopped three-member etcd cluster. One row differs on the last member.
-struct Prepared {
+struct CorruptedData {
     folder: PathBuf,
     members: Vec<Member>,
 }
 
-impl Prepared {
-    async fn make(folder: &Path) -> Self {
+impl CorruptedData {
+    async fn create(folder: &Path) -> Self {
         let folder = folder.join("prepared");
         std::fs::create_dir(&folder).unwrap();
         let members: Vec<Member> = NAMES.map(|name| Member::new(Kind::Etcd, name)).into();
@@ -57,10 +57,11 @@ impl Prepared {
         for n in 0..20 {
             put(servers[0].url(), &format!("k{}", n % 7), &n.to_string()).await;
         }
-        put(servers[0].url(), KEY, RIGHT).await;
+        put(servers[0].url(), KEY, INTACT_VALUE).await;
+
         let revision = revision_of(servers[0].url()).await;
         for server in &servers {
-            until("the last revision", async || {
+            wait_until("the last revision", async || {
                 revision_of(server.url()).await >= revision
             })
             .await;
@@ -68,11 +69,12 @@ impl Prepared {
         for server in &mut servers {
             server.stop();
         }
+
         let database = folder.join(NAMES[2]).join("member/snap/db");
         let replaced = Command::new(tool("bolttool"))
             .arg("replace")
             .arg(&database)
-            .args(["key", RIGHT, WRONG])
+            .args(["key", INTACT_VALUE, CORRUPT_VALUE])
             .output()
             .unwrap();
         assert!(replaced.status.success(), "{replaced:?}");
@@ -87,11 +89,15 @@ impl Prepared {
             .arg(to)
             .status();
         assert!(copied.unwrap().success());
-        let members = self.members.iter().cloned().zip(members);
-        let members = members.map(|(member, (kind, flags))| {
-            let flags = flags.iter().map(|&flag| flag.to_owned()).collect();
-            member.with_kind(kind).with_flags(flags)
-        });
+        let members = self
+            .members
+            .iter()
+            .cloned()
+            .zip(members)
+            .map(|(member, (kind, flags))| {
+                let flags = flags.iter().map(|&flag| flag.to_owned()).collect();
+                member.with_kind(kind).with_flags(flags)
+            });
         Cluster {
             folder: to.to_owned(),
             members: members.collect(),
@@ -123,13 +129,13 @@ impl Cluster {
     }
 
     /// Transfers leadership to a member.
-    async fn lead(&self, member: usize) {
+    async fn transfer_leadership(&self, member: usize) {
         let id = id_of(self.url(member)).await;
-        until("the leader", async || {
+        wait_until("the leader", async || {
             for server in &self.servers {
                 let status = status(server.url()).await;
-                let own = status.header.unwrap_or_default().member_id;
-                if status.leader == own && own != id {
+                let member_id = status.header.unwrap_or_default().member_id;
+                if status.leader == member_id && member_id != id {
                     let mut client = MaintenanceClient::new(channel(server.url()));
                     // The called member may no longer be the leader.
                     let _ = client
@@ -147,10 +153,10 @@ impl Cluster {
     }
 }
 
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !holds().await {
-        assert!(began.elapsed() < LIMIT, "{what} in time");
+        assert!(began.elapsed() < TIMEOUT, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -174,8 +180,10 @@ async fn alarms(url: &str, action: AlarmAction, member_id: u64) -> Vec<AlarmMemb
         alarm: kind as i32,
     };
     let mut client = MaintenanceClient::new(channel(url));
-    let answer = eventually("alarms", async || client.alarm(request).await).await;
-    answer.into_inner().alarms
+    eventually("alarms", async || client.alarm(request).await)
+        .await
+        .into_inner()
+        .alarms
 }
 
 async fn compact(url: &str) {
@@ -190,32 +198,45 @@ async fn compact(url: &str) {
 }
 
 /// One of three members has a differing row. The first member is the leader, and the only one that runs the check.
-async fn found(prepared: &Prepared, to: &Path, kinds: [Kind; 3], flags: &[&str]) {
-    let what = format!("{kinds:?} {flags:?}");
-    let mut cluster = prepared.copy(to, [(kinds[0], flags), (kinds[1], &[]), (kinds[2], &[])]);
+async fn assert_alarm_raised(
+    corrupted: &CorruptedData,
+    to: &Path,
+    kinds: [Kind; 3],
+    flags: &[&str],
+) {
+    let case = format!("{kinds:?} {flags:?}");
+    let mut cluster = corrupted.copy(to, [(kinds[0], flags), (kinds[1], &[]), (kinds[2], &[])]);
     cluster.start(3);
-    cluster.lead(0).await;
-    let wrong = id_of(cluster.url(2)).await;
-    assert_eq!(get(cluster.url(0), KEY, true).await.as_deref(), Some(RIGHT));
-    assert_eq!(get(cluster.url(2), KEY, true).await.as_deref(), Some(WRONG));
-    let by_compaction = flags == COMPACTIONS;
+    cluster.transfer_leadership(0).await;
+    let corrupt_id = id_of(cluster.url(2)).await;
+    assert_eq!(
+        get(cluster.url(0), KEY, true).await.as_deref(),
+        Some(INTACT_VALUE)
+    );
+    assert_eq!(
+        get(cluster.url(2), KEY, true).await.as_deref(),
+        Some(CORRUPT_VALUE)
+    );
+
+    let by_compaction = flags == COMPACTION_CHECK;
     if by_compaction {
         compact(cluster.url(0)).await;
     }
     for member in 0..3 {
-        until(&what, async || {
+        wait_until(&case, async || {
             !alarms(cluster.url(member), AlarmAction::Get, 0)
                 .await
                 .is_empty()
         })
         .await;
     }
+
     let raised = alarms(cluster.url(1), AlarmAction::Get, 0).await;
     let expected = AlarmMember {
-        member_id: wrong,
+        member_id: corrupt_id,
         alarm: AlarmType::Corrupt as i32,
     };
-    assert_eq!(raised, [expected], "{what}");
+    assert_eq!(raised, [expected], "{case}");
     let expected_text = if by_compaction {
         "Detected compaction hash mismatch"
     } else {
@@ -223,7 +244,7 @@ async fn found(prepared: &Prepared, to: &Path, kinds: [Kind; 3], flags: &[&str])
     };
     assert!(
         cluster.log(0).contains(expected_text),
-        "{what}: {}",
+        "{case}: {}",
         cluster.log(0)
     );
 
@@ -235,21 +256,22 @@ async fn found(prepared: &Prepared, to: &Path, kinds: [Kind; 3], flags: &[&str])
             ..PutRequest::default()
         };
         let refused = kv.put(write).await.unwrap_err();
-        assert_eq!(refused.code(), tonic::Code::DataLoss, "{what}");
-        assert_eq!(refused.message(), "etcdserver: corrupt cluster", "{what}");
+        assert_eq!(refused.code(), tonic::Code::DataLoss, "{case}");
+        assert_eq!(refused.message(), "etcdserver: corrupt cluster", "{case}");
         let delete = DeleteRangeRequest {
             key: KEY.into(),
             ..DeleteRangeRequest::default()
         };
-        assert!(kv.delete_range(delete).await.is_err(), "{what}");
+        assert!(kv.delete_range(delete).await.is_err(), "{case}");
         assert!(get(cluster.url(member), KEY, false).await.is_some());
         // Status is still served.
-        assert_eq!(status(cluster.url(member)).await.errors.len(), 1, "{what}");
+        assert_eq!(status(cluster.url(member)).await.errors.len(), 1, "{case}");
     }
+
     // With that member stopped, the alarm can be disarmed and does not return.
     cluster.servers[2].kill();
-    let cleared = alarms(cluster.url(0), AlarmAction::Deactivate, wrong).await;
-    assert_eq!(cleared, [expected], "{what}");
+    let cleared = alarms(cluster.url(0), AlarmAction::Deactivate, corrupt_id).await;
+    assert_eq!(cleared, [expected], "{case}");
     put(cluster.url(1), "written", "1").await;
     assert_eq!(
         get(cluster.url(0), "written", false).await.as_deref(),
@@ -259,38 +281,48 @@ async fn found(prepared: &Prepared, to: &Path, kinds: [Kind; 3], flags: &[&str])
 }
 
 /// One of three members has a differing row, and runs the initial check before it serves.
-async fn refused(prepared: &Prepared, to: &Path, kinds: [Kind; 3]) {
-    let mut cluster = prepared.copy(
+async fn assert_start_refused(corrupted: &CorruptedData, to: &Path, kinds: [Kind; 3]) {
+    let mut cluster = corrupted.copy(
         to,
-        [(kinds[0], &[]), (kinds[1], INITIAL), (kinds[2], INITIAL)],
+        [
+            (kinds[0], &[]),
+            (kinds[1], INITIAL_CHECK),
+            (kinds[2], INITIAL_CHECK),
+        ],
     );
     cluster.start(2);
     assert_eq!(
         get(cluster.url(0), KEY, false).await.as_deref(),
-        Some(RIGHT)
+        Some(INTACT_VALUE)
     );
-    let mut wrong = cluster.launch(2);
-    until("an end", async || wrong.ended().is_some()).await;
-    let log = wrong.log();
-    assert_eq!(wrong.ended().unwrap().code(), Some(1), "{kinds:?}: {log}");
+
+    let mut corrupt = cluster.launch(2);
+    wait_until("an end", async || corrupt.ended().is_some()).await;
+    let log = corrupt.log();
+    assert_eq!(corrupt.ended().unwrap().code(), Some(1), "{kinds:?}: {log}");
     assert!(log.contains(INCONSISTENT), "{kinds:?}: {log}");
     assert!(
         log.contains("found different hash values from remote peer"),
         "{log}"
     );
+
     // A healthy member passes the same check, also while the third member is down.
     cluster.servers[1].kill();
-    let mut again = cluster.launch(1);
-    again.wait_ready();
+    let mut restarted = cluster.launch(1);
+    restarted.wait_ready();
     let passed = "initial corruption checking passed";
-    assert!(again.log().contains(passed), "{kinds:?}: {}", again.log());
+    assert!(
+        restarted.log().contains(passed),
+        "{kinds:?}: {}",
+        restarted.log()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_differs_is_found_by_either_kind() {
+async fn corrupt_member_is_detected_by_cairn_and_etcd() {
     use Kind::{Cairn, Etcd};
     let folder = tempfile::tempdir().unwrap();
-    let prepared = Prepared::make(folder.path()).await;
+    let corrupted = CorruptedData::create(folder.path()).await;
     for (n, kinds) in [
         [Cairn, Cairn, Cairn],
         [Cairn, Cairn, Etcd],
@@ -300,9 +332,10 @@ async fn a_member_that_differs_is_found_by_either_kind() {
     .enumerate()
     {
         let to = |name: &str| folder.path().join(format!("{name}{n}"));
-        found(&prepared, &to("keys"), kinds, KEYS).await;
-        found(&prepared, &to("compactions"), kinds, COMPACTIONS).await;
+        assert_alarm_raised(&corrupted, &to("keys"), kinds, PERIODIC_CHECK).await;
+        assert_alarm_raised(&corrupted, &to("compactions"), kinds, COMPACTION_CHECK).await;
     }
+
     for (n, kinds) in [
         [Cairn, Cairn, Cairn],
         [Etcd, Cairn, Cairn],
@@ -312,90 +345,103 @@ async fn a_member_that_differs_is_found_by_either_kind() {
     .enumerate()
     {
         let to = folder.path().join(format!("initial{n}"));
-        refused(&prepared, &to, kinds).await;
+        assert_start_refused(&corrupted, &to, kinds).await;
     }
 }
 
 /// Members of both kinds return the same responses to the same peer requests, byte for byte.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a minute and a half, since etcd keeps one of the streams open: make full SHARD=slow"]
-async fn peers_are_answered_as_by_etcd() {
+async fn peer_endpoints_respond_like_etcd() {
     let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (Member::new(Kind::Etcd, "a"), Member::new(Kind::Cairn, "b"));
+    let a = Member::new(Kind::Etcd, "a");
+    let b = Member::new(Kind::Cairn, "b");
     let cluster = [&a, &b];
     let mut servers = cluster.map(|member| member.launch(folder.path(), &cluster, "new"));
     servers.iter_mut().for_each(Server::wait_ready);
     for n in 0..10 {
         put(servers[0].url(), &format!("k{}", n % 3), "v").await;
     }
+
     let mut kv = KvClient::new(channel(servers[0].url()));
     let request = CompactionRequest {
         revision: 5,
         physical: true,
     };
     kv.compact(request).await.unwrap();
-    let last = revision_of(servers[0].url()).await;
+    let last_revision = revision_of(servers[0].url()).await;
     for server in &servers {
-        until("the last revision", async || {
-            revision_of(server.url()).await >= last
+        wait_until("the last revision", async || {
+            revision_of(server.url()).await >= last_revision
         })
         .await;
-        until("the hash of the compaction", async || {
+        wait_until("the hash of the compaction", async || {
             let mut client = MaintenanceClient::new(channel(server.url()));
             let hash = client.hash_kv(HashKvRequest { revision: 5 }).await;
             hash.unwrap().into_inner().compact_revision == -1
         })
         .await;
     }
+
     let id = status(servers[0].url()).await.header.unwrap().cluster_id;
-    let own = format!("x-etcd-cluster-id: {id:x}");
-    let both = |method, header: &str, body| {
-        cluster.map(|to| ask(to, method, "/members/hashkv", header, body))
+    let cluster_header = format!("x-etcd-cluster-id: {id:x}");
+    let hash_on_both = |method, header: &str, body| {
+        cluster.map(|to| send_peer_request(to, method, "/members/hashkv", header, body))
     };
     for (header, body) in [
-        (own.as_str(), "{}"),
+        (cluster_header.as_str(), "{}"),
         ("x-nothing: 1", "{}"),
         ("x-etcd-cluster-id: 1", "{}"),
-        (&own, r#"{"revision":5}"#),
-        (&own, r#"{"revision":4}"#),
-        (&own, r#"{"revision":7,"more":1}"#),
-        (&own, r#"{"revision":1000}"#),
-        (&own, r#"{"revision":-1}"#),
-        (&own, r#"{"revision":"7"}"#),
-        (&own, "nothing"),
-        (&own, ""),
+        (&cluster_header, r#"{"revision":5}"#),
+        (&cluster_header, r#"{"revision":4}"#),
+        (&cluster_header, r#"{"revision":7,"more":1}"#),
+        (&cluster_header, r#"{"revision":1000}"#),
+        (&cluster_header, r#"{"revision":-1}"#),
+        (&cluster_header, r#"{"revision":"7"}"#),
+        (&cluster_header, "nothing"),
+        (&cluster_header, ""),
     ] {
-        let [etcd, cairn] = both("GET", header, body);
+        let [etcd, cairn] = hash_on_both("GET", header, body);
         assert_eq!(etcd, cairn, "{header} {body}");
     }
-    let [etcd, cairn] = both("POST", &own, "{}");
+    let [etcd, cairn] = hash_on_both("POST", &cluster_header, "{}");
     assert_eq!((etcd.status, cairn.status), (405, 405));
 
     let version = "x-server-version: 3.7.0\r\nx-min-cluster-version: 3.0.0";
     for (from, headers) in [
-        ("1", own.clone()),
+        ("1", cluster_header.clone()),
         ("1", version.to_owned()),
-        ("1", format!("{own}\r\n{version}")),
-        ("x", format!("{own}\r\n{version}")),
-        ("1", format!("{own}\r\n{}", version.replace("3.0", "3.8"))),
-        ("1", format!("{own}\r\n{}", version.replace("3.7", "2.3"))),
-        ("1", format!("{own}\r\n{version}\r\nx-raft-to: 1")),
+        ("1", format!("{cluster_header}\r\n{version}")),
+        ("x", format!("{cluster_header}\r\n{version}")),
+        (
+            "1",
+            format!("{cluster_header}\r\n{}", version.replace("3.0", "3.8")),
+        ),
+        (
+            "1",
+            format!("{cluster_header}\r\n{}", version.replace("3.7", "2.3")),
+        ),
+        (
+            "1",
+            format!("{cluster_header}\r\n{version}\r\nx-raft-to: 1"),
+        ),
     ] {
         for stream in ["message", "msgapp"] {
             let path = format!("/raft/stream/{stream}/{from}");
-            let [etcd, cairn] = cluster.map(|to| ask(to, "GET", &path, &headers, ""));
+            let [etcd, cairn] = cluster.map(|to| send_peer_request(to, "GET", &path, &headers, ""));
             assert_eq!(etcd, cairn, "{path} {headers}");
         }
     }
+
     // Requests from the other member, but addressed to a wrong member ID.
-    let mut misled = Vec::new();
+    let mut misaddressed = Vec::new();
     for (to, other) in [(&a, &servers[1]), (&b, &servers[0])] {
         let from = status(other.url()).await.header.unwrap().member_id;
         let path = format!("/raft/stream/message/{from:x}");
-        let headers = format!("{own}\r\n{version}\r\nx-raft-to: 1");
-        misled.push(ask(to, "GET", &path, &headers, ""));
+        let headers = format!("{cluster_header}\r\n{version}\r\nx-raft-to: 1");
+        misaddressed.push(send_peer_request(to, "GET", &path, &headers, ""));
     }
-    assert_eq!(misled[0], misled[1]);
+    assert_eq!(misaddressed[0], misaddressed[1]);
 }
 
 /// The parts of a response that tools can see.
@@ -407,10 +453,16 @@ struct PeerResponse {
 }
 
 /// Sends a raw HTTP request to a member, because few clients support a GET with a body.
-fn ask(member: &Member, method: &str, path: &str, header: &str, body: &str) -> PeerResponse {
+fn send_peer_request(
+    member: &Member,
+    method: &str,
+    path: &str,
+    header: &str,
+    body: &str,
+) -> PeerResponse {
     let address = member.peer_url().strip_prefix("http://").unwrap();
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(LIMIT)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     // Use a single write: a server that responds without reading the body resets the connection when more arrives.
     let request = format!(
         "{method} {path} HTTP/1.1\r\nhost: {address}\r\n{header}\r\n\
@@ -458,31 +510,35 @@ async fn healthy_members_raise_no_alarm() {
     };
     cluster.servers = (0..3).map(|member| cluster.launch(member)).collect();
     cluster.servers.iter_mut().for_each(Server::wait_ready);
+
     let urls: Vec<String> = (0..3).map(|n| cluster.url(n).to_owned()).collect();
     let stop = Arc::new(AtomicBool::new(false));
     let writes = Arc::new(AtomicU64::new(0));
     let writers: Vec<_> = (0..4)
         .map(|n| {
-            let (urls, stop, writes) = (urls.clone(), Arc::clone(&stop), Arc::clone(&writes));
+            let urls = urls.clone();
+            let stop = Arc::clone(&stop);
+            let writes = Arc::clone(&writes);
             tokio::spawn(async move { write_and_delete(n, urls, &stop, &writes).await })
         })
         .collect();
-    let checked = |server: &Server| {
+
+    let has_run_checks = |server: &Server| {
         let log = server.log();
         log.contains("finished peer corruption check")
             && log.contains("successfully checked hash on whole cluster")
     };
     let began = Instant::now();
     for round in 0.. {
-        if began.elapsed() > WATCHED && round >= 3 {
+        if began.elapsed() > OBSERVATION_TIME && round >= 3 {
             break;
         }
         let leader = round % 3;
-        cluster.lead(leader).await;
-        until("checks by this leader", async || {
+        cluster.transfer_leadership(leader).await;
+        wait_until("checks by this leader", async || {
             // A member that has lost leadership stops checking.
-            cluster.lead(leader).await;
-            checked(&cluster.servers[leader])
+            cluster.transfer_leadership(leader).await;
+            has_run_checks(&cluster.servers[leader])
         })
         .await;
         if round == 1 {
@@ -497,6 +553,7 @@ async fn healthy_members_raise_no_alarm() {
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
+
     stop.store(true, Ordering::Relaxed);
     for writer in writers {
         writer.await.unwrap();
@@ -517,8 +574,9 @@ async fn write_and_delete(writer: usize, urls: Vec<String>, stop: &AtomicBool, w
         }
         let mut kv = clients[(writer + n / 50) % clients.len()].clone();
         let key = format!("{writer}/{}", n % 17);
+
         // Either request may fail when a member stops or the leader changes.
-        let done = match n % 5 {
+        let succeeded = match n % 5 {
             4 => {
                 let request = DeleteRangeRequest {
                     key: key.into(),
@@ -544,7 +602,7 @@ async fn write_and_delete(writer: usize, urls: Vec<String>, stop: &AtomicBool, w
                 }
             }
         };
-        writes.fetch_add(u64::from(done), Ordering::Relaxed);
+        writes.fetch_add(u64::from(succeeded), Ordering::Relaxed);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

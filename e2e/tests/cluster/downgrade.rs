@@ -13,22 +13,26 @@ use proto::etcdserverpb::{
 use tonic::transport::Channel;
 
 /// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One response, without what differs from run to run.
-async fn ask(client: &mut MaintenanceClient<Channel>, action: i32, version: &str) -> String {
+async fn call_downgrade(
+    client: &mut MaintenanceClient<Channel>,
+    action: i32,
+    version: &str,
+) -> String {
     let request = DowngradeRequest {
         action,
         version: version.to_owned(),
     };
     let summary = match client.downgrade(request).await {
-        Ok(answer) => {
-            let answer = answer.into_inner();
-            let header = answer.header.unwrap();
+        Ok(response) => {
+            let response = response.into_inner();
+            let header = response.header.unwrap();
             assert!(header.raft_term > 0);
             let header = (header.cluster_id, header.member_id, header.revision);
-            format!("{} {header:?}", answer.version)
+            format!("{} {header:?}", response.version)
         }
         Err(status) => format!("{:?}: {}", status.code(), status.message()),
     };
@@ -36,7 +40,7 @@ async fn ask(client: &mut MaintenanceClient<Channel>, action: i32, version: &str
 }
 
 /// The versions and the downgrade job that a member reports.
-async fn shown(url: &str) -> String {
+async fn version_report(url: &str) -> String {
     let port = url.rsplit(':').next().unwrap().parse().unwrap();
     let (_, versions) = process::page(port, "/version").unwrap();
     // Later requests see a state that is at least as new.
@@ -45,20 +49,20 @@ async fn shown(url: &str) -> String {
     format!("{} {job:?} {versions}", status.storage_version)
 }
 
-async fn wait_shown(url: &str, what: &str) -> String {
+async fn wait_for_report(url: &str, expected: &str) -> String {
     let began = Instant::now();
     loop {
-        let text = shown(url).await;
-        if text.contains(what) {
+        let text = version_report(url).await;
+        if text.contains(expected) {
             return text;
         }
-        assert!(began.elapsed() < LIMIT, "{what:?} is missing: {text}");
+        assert!(began.elapsed() < TIMEOUT, "{expected:?} is missing: {text}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_job_is_begun_and_called_off_as_in_etcd() {
+async fn downgrade_enable_and_cancel_match_etcd() {
     let mut transcripts = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
@@ -68,69 +72,78 @@ async fn the_job_is_begun_and_called_off_as_in_etcd() {
         let validate = DowngradeAction::Validate as i32;
         let enable = DowngradeAction::Enable as i32;
         let cancel = DowngradeAction::Cancel as i32;
-        let mut transcript = vec![wait_shown(url, "\"storage\":\"3.7.0\"").await];
+
+        let mut transcript = vec![wait_for_report(url, "\"storage\":\"3.7.0\"").await];
         for version in [
             "", "x", "3", "3.6.x", "v3.6", "3.5", "3.7", "3.8", "4.6", "3.6", "3.6.9",
         ] {
-            transcript.push(ask(&mut client, validate, version).await);
+            transcript.push(call_downgrade(&mut client, validate, version).await);
         }
+
+        // The action 9 does not exist.
         for (action, version) in [(9, "3.6"), (cancel, ""), (enable, "3.5"), (enable, "3.6.9")] {
-            transcript.push(ask(&mut client, action, version).await);
+            transcript.push(call_downgrade(&mut client, action, version).await);
         }
+
         // The cluster and storage versions change. The members still run the newer release, so the job stays active.
-        transcript.push(wait_shown(url, "\"storage\":\"3.6.0\"").await);
-        transcript.push(ask(&mut client, validate, "3.5").await);
-        transcript.push(ask(&mut client, enable, "3.6").await);
-        transcript.push(ask(&mut client, cancel, "").await);
-        transcript.push(wait_shown(url, "\"storage\":\"3.7.0\"").await);
-        transcript.push(ask(&mut client, cancel, "").await);
+        transcript.push(wait_for_report(url, "\"storage\":\"3.6.0\"").await);
+        transcript.push(call_downgrade(&mut client, validate, "3.5").await);
+        transcript.push(call_downgrade(&mut client, enable, "3.6").await);
+        transcript.push(call_downgrade(&mut client, cancel, "").await);
+        transcript.push(wait_for_report(url, "\"storage\":\"3.7.0\"").await);
+        transcript.push(call_downgrade(&mut client, cancel, "").await);
         client::put(url, "a", "1").await;
         transcripts.push(transcript);
     }
-    let (etcd, cairn) = (&transcripts[0], &transcripts[1]);
+
+    let etcd = &transcripts[0];
+    let cairn = &transcripts[1];
     for (etcd, cairn) in etcd.iter().zip(cairn) {
         assert_eq!(cairn, etcd, "{transcripts:#?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_etcd_before_takes_over_when_the_cluster_has_gone_down() {
+async fn etcd36_takes_over_downgraded_data() {
     let folder = tempfile::tempdir().unwrap();
     let mut cairn = Server::start(Kind::Cairn, folder.path(), &[]);
     let url = cairn.url().to_owned();
     client::put(&url, "a", "1").await;
-    wait_shown(&url, "\"etcdcluster\":\"3.7.0\"").await;
+    wait_for_report(&url, "\"etcdcluster\":\"3.7.0\"").await;
     let mut client = MaintenanceClient::new(client::channel(&url));
-    ask(&mut client, DowngradeAction::Enable as i32, "3.6").await;
-    wait_shown(&url, "\"etcdcluster\":\"3.6.0\"").await;
+    call_downgrade(&mut client, DowngradeAction::Enable as i32, "3.6").await;
+    wait_for_report(&url, "\"etcdcluster\":\"3.6.0\"").await;
+
     // The job outlives a restart.
     cairn.kill();
     cairn.restart();
-    let text = wait_shown(&url, "\"etcdcluster\":\"3.6.0\"").await;
+    let text = wait_for_report(&url, "\"etcdcluster\":\"3.6.0\"").await;
     assert!(text.contains("enabled: true"), "{text}");
     client::put(&url, "b", "2").await;
     assert!(cairn.stop().success());
+
     let export = folder.path().join("export");
     // The documented command, run from inside the folder.
-    let typed = pages::command("README.md", "cairn export --data-dir");
-    let typed = typed.replace("NEW-DIRECTORY", "export");
-    let typed = typed.replace("DIRECTORY", "data");
+    let command = pages::command("docs/start/migration.md", "cairn export --data-dir")
+        .replace("NEW-DIRECTORY", "export")
+        .replace("DIRECTORY", "data");
     let exported = Command::new(program(Kind::Cairn))
-        .args(typed.split(' ').skip(1))
+        .args(command.split(' ').skip(1))
         .current_dir(folder.path())
         .output()
         .unwrap();
     assert!(exported.status.success(), "{exported:?}");
+
     let log = folder.path().join("log36");
     // This etcd is the leader and has the target version, so it ends the job.
     let flags = ["--downgrade-check-time=500ms"];
-    let mut before = Server::launch_single(Kind::Etcd36, &export, log, &flags);
-    before.wait_ready();
+    let mut etcd36 = Server::launch_single(Kind::Etcd36, &export, log, &flags);
+    etcd36.wait_ready();
     for (key, value) in [("a", "1"), ("b", "2")] {
-        let found = client::get(before.url(), key, false).await;
+        let found = client::get(etcd36.url(), key, false).await;
         assert_eq!(found, Some(value.to_owned()));
     }
-    client::put(before.url(), "c", "3").await;
-    let text = wait_shown(before.url(), "enabled: false").await;
+    client::put(etcd36.url(), "c", "3").await;
+    let text = wait_for_report(etcd36.url(), "enabled: false").await;
     assert!(text.contains("\"etcdcluster\":\"3.6.0\""), "{text}");
 }

@@ -6,7 +6,7 @@ use e2e::{Etcdctl, Server, tool};
 use serde_json::Value;
 
 /// How long an election may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Where a stopped member is in the log.
 ///
@@ -23,7 +23,11 @@ impl Lag {
         // After a linearizable read there is a leader, and this member knows all that is committed.
         let began = Instant::now();
         while etcdctl.run(&["get", "none"]).code != 0 {
-            assert!(began.elapsed() < LIMIT, "no leader: {}", running.log());
+            assert!(
+                began.elapsed() < ELECTION_TIMEOUT,
+                "no leader: {}",
+                running.log()
+            );
         }
         let index = etcdctl.status(&[])["raftIndex"].as_u64().unwrap();
         Self { index }

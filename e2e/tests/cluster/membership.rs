@@ -12,7 +12,8 @@ use std::{
 use e2e::{
     Kind, Member, Server,
     client::{
-        LIMIT, agree, channel, eventually, get, grow, ids, lead, leader, put, short, shrink, status,
+        LIMIT, add_voter, channel, eventually, get, ids, leader, put, remove_member,
+        short_log_flags, status, transfer_leadership, wait_for_equal_hashes,
     },
 };
 use futures::future::join_all;
@@ -26,54 +27,69 @@ use tonic::transport::Channel;
 /// Kills in the gate.
 const KILLS: usize = 30;
 /// Call timeout, after which a writer tries another member.
-const CALL: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of writers. Each write uses a new key.
 const WRITERS: usize = 6;
 
 /// What was acknowledged: key to revision.
-type Book = Arc<Mutex<HashMap<String, i64>>>;
+type Acknowledged = Arc<Mutex<HashMap<String, i64>>>;
 
 /// Writes each key once, to any member that responds.
-async fn write(writer: usize, urls: Vec<String>, book: Book, stop: Arc<AtomicBool>) {
+async fn write(
+    writer: usize,
+    urls: Vec<String>,
+    acknowledged: Acknowledged,
+    stop: Arc<AtomicBool>,
+) {
     let clients: Vec<Channel> = urls.iter().map(|url| channel(url)).collect();
-    let mut at = writer;
+    let mut target = writer;
     for number in 0.. {
         if stop.load(Ordering::Relaxed) {
             return;
         }
         let key = format!("w{writer}/{number}");
-        let mut kv = KvClient::new(clients[at % clients.len()].clone());
+        let mut kv = KvClient::new(clients[target % clients.len()].clone());
         let request = PutRequest {
             key: key.clone().into(),
             value: key.clone().into(),
             ..PutRequest::default()
         };
-        match tokio::time::timeout(CALL, kv.put(request)).await {
+        match tokio::time::timeout(CALL_TIMEOUT, kv.put(request)).await {
             Ok(Ok(response)) => {
                 let revision = response.into_inner().header.unwrap().revision;
-                book.lock().unwrap().insert(key, revision);
+                acknowledged.lock().unwrap().insert(key, revision);
             }
             // The outcome is unknown. The next write goes to another member.
-            _ => at += 1,
+            _ => target += 1,
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_lose_nothing_to_kills_in_turns() {
+async fn rolling_kills_lose_no_acknowledged_write() {
     let folder = tempfile::tempdir().unwrap();
     // The log is truncated continuously, so that some members catch up by snapshots.
-    let members =
-        ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name).with_flags(short(Kind::Cairn)));
+    let members = ["a", "b", "c"]
+        .map(|name| Member::new(Kind::Cairn, name).with_flags(short_log_flags(Kind::Cairn)));
     let mut servers = Server::found(folder.path(), &members);
     let urls: Vec<String> = servers
         .iter()
         .map(|server| server.url().to_owned())
         .collect();
-    let (book, stop) = (Book::default(), Arc::new(AtomicBool::new(false)));
+
+    let acknowledged = Acknowledged::default();
+    let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..WRITERS)
-        .map(|n| tokio::spawn(write(n, urls.clone(), Arc::clone(&book), Arc::clone(&stop))))
+        .map(|n| {
+            tokio::spawn(write(
+                n,
+                urls.clone(),
+                Arc::clone(&acknowledged),
+                Arc::clone(&stop),
+            ))
+        })
         .collect();
+
     for kill in 0..KILLS {
         tokio::time::sleep(Duration::from_millis(200)).await;
         let server = &mut servers[kill % 3];
@@ -86,39 +102,46 @@ async fn three_members_lose_nothing_to_kills_in_turns() {
     for writer in writers {
         writer.await.unwrap();
     }
+
     let urls: Vec<&str> = urls.iter().map(String::as_str).collect();
-    agree(&urls).await;
+    wait_for_equal_hashes(&urls).await;
     let mut kv = KvClient::new(channel(urls[0]));
     let request = RangeRequest {
         key: "w".into(),
         range_end: "x".into(),
         ..RangeRequest::default()
     };
-    let found = eventually("read", async || kv.range(request.clone()).await).await;
-    let found: HashMap<String, i64> = found
+    let found: HashMap<String, i64> = eventually("read", async || kv.range(request.clone()).await)
+        .await
         .into_inner()
         .kvs
         .into_iter()
         .map(|kv| (String::from_utf8(kv.key.to_vec()).unwrap(), kv.mod_revision))
         .collect();
-    let book = book.lock().unwrap();
-    for (key, revision) in book.iter() {
+
+    let acknowledged = acknowledged.lock().unwrap();
+    for (key, revision) in acknowledged.iter() {
         assert_eq!(found.get(key), Some(revision), "{key}");
     }
-    assert!(book.len() > KILLS * 10, "only {} writes", book.len());
+    assert!(
+        acknowledged.len() > KILLS * 10,
+        "only {} writes",
+        acknowledged.len()
+    );
     println!(
         "{KILLS} kills, {} acknowledged writes, none lost",
-        book.len()
+        acknowledged.len()
     );
 }
 
 /// Under a light load, the thread that has an input runs raft's round. Under a heavy one, the raft thread does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_write_is_applied_once_while_the_load_changes() {
+async fn writes_apply_once_under_changing_load() {
     const BURSTS: i64 = 8;
     const BURST_WRITES: i64 = 50;
     /// More than the two ticks after which the load counts as light.
-    const CALM: Duration = Duration::from_millis(300);
+    const PAUSE_BETWEEN_BURSTS: Duration = Duration::from_millis(300);
+
     let folder = tempfile::tempdir().unwrap();
     // No election, which could lose a request, even on a busy machine.
     let member = |name| {
@@ -126,7 +149,8 @@ async fn each_write_is_applied_once_while_the_load_changes() {
     };
     let servers = Server::found(folder.path(), &["a", "b", "c"].map(member));
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
-    agree(&urls).await;
+    wait_for_equal_hashes(&urls).await;
+
     let channels: Vec<Channel> = urls.iter().map(|url| channel(url)).collect();
     let kv = |n: i64| KvClient::new(channels[n as usize % channels.len()].clone());
     // Puts a key through one member, and returns its version at the next one.
@@ -142,40 +166,41 @@ async fn each_write_is_applied_once_while_the_load_changes() {
         };
         kv(n + 1).range(get).await.unwrap().into_inner().kvs[0].version
     };
-    let is_over = AtomicBool::new(false);
-    let lone = async {
-        for version in (1..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+
+    let are_bursts_done = AtomicBool::new(false);
+    let single_writer = async {
+        for version in (1..).take_while(|_| !are_bursts_done.load(Ordering::Relaxed)) {
             assert_eq!(put_and_get("lone", version).await, version);
         }
     };
     let bursts = async {
         for burst in 1..=BURSTS {
-            tokio::time::sleep(CALM).await;
+            tokio::time::sleep(PAUSE_BETWEEN_BURSTS).await;
             let versions = join_all((0..BURST_WRITES).map(|n| put_and_get("burst", n))).await;
             assert_eq!(versions.into_iter().max(), Some(burst * BURST_WRITES));
         }
-        is_over.store(true, Ordering::Relaxed);
+        are_bursts_done.store(true, Ordering::Relaxed);
     };
-    tokio::join!(lone, bursts);
-    agree(&urls).await;
+    tokio::join!(single_writer, bursts);
+    wait_for_equal_hashes(&urls).await;
 }
 
 /// The other members need not wait for the election timeout, and no member logs an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_terminated_leader_transfers_leadership() {
+async fn terminated_leader_transfers_leadership() {
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
     let mut servers = Server::found(folder.path(), &members);
     for _ in 0..3 {
         let leader = leader(servers[0].url()).await;
-        let mut at = 0;
-        while status(servers[at].url()).await.header.unwrap().member_id != leader {
-            at += 1;
+        let mut index = 0;
+        while status(servers[index].url()).await.header.unwrap().member_id != leader {
+            index += 1;
         }
-        assert!(servers[at].stop().success());
-        let log = servers[at].log();
+        assert!(servers[index].stop().success());
+        let log = servers[index].log();
         assert!(log.contains("leadership transferred"), "{log}");
-        put(servers[(at + 1) % 3].url(), "without it", "1").await;
+        put(servers[(index + 1) % 3].url(), "without it", "1").await;
         for server in &servers {
             assert!(
                 !server.log().contains("\"level\":\"error\""),
@@ -183,13 +208,13 @@ async fn a_terminated_leader_transfers_leadership() {
                 server.log()
             );
         }
-        servers[at].restart();
+        servers[index].restart();
     }
 }
 
 /// A learner applies its promotion after the leader, which answers the caller.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_promotion_holds_for_all_calls_behind_it() {
+async fn promotion_is_visible_to_following_calls() {
     let folder = tempfile::tempdir().unwrap();
     let voter = Member::new(Kind::Cairn, "a");
     let learner = Member::new(Kind::Cairn, "b").with_failpoints("");
@@ -202,6 +227,7 @@ async fn a_promotion_holds_for_all_calls_behind_it() {
     let added = cluster.member_add(add).await.unwrap().into_inner();
     let mut second = learner.launch(folder.path(), &[&voter, &learner], "existing");
     second.wait_ready();
+
     let mut kv = KvClient::new(channel(second.url()));
     let put = PutRequest {
         key: "a".into(),
@@ -210,9 +236,10 @@ async fn a_promotion_holds_for_all_calls_behind_it() {
     let refused = kv.put(put.clone()).await.unwrap_err();
     let text = "etcdserver: rpc not supported for learner";
     assert_eq!(refused.message(), text);
+
     // From now on the learner publishes each state late.
     let slow = "sleep(\"300ms\")";
-    assert!(second.failpoints().tell("beforeWritebackBuf", slow));
+    assert!(second.failpoints().enable("beforeWritebackBuf", slow));
     let promote = MemberPromoteRequest {
         id: added.member.unwrap().id,
     };
@@ -222,7 +249,7 @@ async fn a_promotion_holds_for_all_calls_behind_it() {
 
 /// As in etcd, whose own test suite expects it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_are_added_only_five_seconds_after_a_start_or_a_reconnect() {
+async fn member_add_waits_five_seconds_after_reconnect() {
     let began = Instant::now();
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
@@ -230,8 +257,9 @@ async fn members_are_added_only_five_seconds_after_a_start_or_a_reconnect() {
     // Use the leader: a follower cannot know whether the leader has applied the previous change.
     let leader = leader(servers[0].url()).await;
     let ids = ids(&servers).await;
-    let leading = ids.iter().position(|id| *id == leader).unwrap();
-    let mut cluster = ClusterClient::new(channel(servers[leading].url()));
+    let leader_index = ids.iter().position(|id| *id == leader).unwrap();
+    let mut cluster = ClusterClient::new(channel(servers[leader_index].url()));
+
     let add = MemberAddRequest {
         peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()],
         is_learner: true,
@@ -243,9 +271,10 @@ async fn members_are_added_only_five_seconds_after_a_start_or_a_reconnect() {
         .member_remove(MemberRemoveRequest { id })
         .await
         .unwrap();
+
     // After a reconnect, a connection must stay up for a while before it counts.
     let began = Instant::now();
-    let other = (leading + 1) % 3;
+    let other = (leader_index + 1) % 3;
     servers[other].kill();
     servers[other].restart();
     let added = cluster.member_add(add.clone()).await;
@@ -258,17 +287,18 @@ async fn members_are_added_only_five_seconds_after_a_start_or_a_reconnect() {
 
 /// Each read is retried as soon as there is a leader, not when its own retry timer fires.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reads_that_wait_for_a_leader_are_answered_together() {
+async fn reads_waiting_for_leader_complete_together() {
     /// Less than the retry interval without a new leader.
-    const TOGETHER: Duration = Duration::from_millis(300);
+    const MAX_SPREAD: Duration = Duration::from_millis(300);
+
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
     let mut servers = Server::found(folder.path(), &members);
     put(servers[0].url(), "a", "1").await;
     let ids = ids(&servers).await;
     let leader = leader(servers[0].url()).await;
-    let at = ids.iter().position(|id| *id == leader).unwrap();
-    let follower = channel(servers[(at + 1) % 3].url());
+    let leader_index = ids.iter().position(|id| *id == leader).unwrap();
+    let follower = channel(servers[(leader_index + 1) % 3].url());
     let read = RangeRequest {
         key: "a".into(),
         ..RangeRequest::default()
@@ -277,30 +307,35 @@ async fn reads_that_wait_for_a_leader_are_answered_together() {
         .range(read.clone())
         .await
         .unwrap();
-    servers[at].kill();
+
+    servers[leader_index].kill();
     let mut reads = tokio::task::JoinSet::new();
     for _ in 0..10 {
-        let (mut kv, read) = (KvClient::new(follower.clone()), read.clone());
+        let mut kv = KvClient::new(follower.clone());
+        let read = read.clone();
         reads.spawn(async move {
             kv.range(read).await.unwrap();
             Instant::now()
         });
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let answered = reads.join_all().await;
-    let (first, last) = (answered.iter().min(), answered.iter().max());
-    let apart = last.unwrap().duration_since(*first.unwrap());
-    assert!(apart < TOGETHER, "{apart:?}");
+
+    let completed_at = reads.join_all().await;
+    let first = completed_at.iter().min();
+    let last = completed_at.iter().max();
+    let spread = last.unwrap().duration_since(*first.unwrap());
+    assert!(spread < MAX_SPREAD, "{spread:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_come_and_go() {
+async fn member_is_added_and_leader_removed() {
     let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (Member::new(Kind::Cairn, "a"), Member::new(Kind::Cairn, "b"));
+    let a = Member::new(Kind::Cairn, "a");
+    let b = Member::new(Kind::Cairn, "b");
     let mut first = a.launch(folder.path(), &[&a], "new");
     first.wait_ready();
     put(first.url(), "before", "1").await;
-    let (id, mut second) = grow(first.url(), &b, &[&a, &b], folder.path()).await;
+    let (id, mut second) = add_voter(first.url(), &b, &[&a, &b], folder.path()).await;
     assert_eq!(
         get(second.url(), "before", false).await.as_deref(),
         Some("1")
@@ -312,15 +347,16 @@ async fn members_come_and_go() {
             .as_deref(),
         Some("2")
     );
-    agree(&[first.url(), second.url()]).await;
+    wait_for_equal_hashes(&[first.url(), second.url()]).await;
 
     // The leader is removed, and the other member becomes leader at once.
     if leader(first.url()).await != id {
-        lead(first.url(), id).await;
+        transfer_leadership(first.url(), id).await;
     }
     assert_eq!(leader(first.url()).await, id);
-    shrink(first.url(), id).await;
+    remove_member(first.url(), id).await;
     put(first.url(), "alone again", "3").await;
+
     // A removed member exits and does not start again.
     let began = Instant::now();
     while !second.log().contains("permanently removed") {
@@ -335,35 +371,35 @@ async fn members_come_and_go() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_comes_back_to_others_than_it_left() {
+async fn member_rejoins_after_all_peers_were_replaced() {
     let folder = tempfile::tempdir().unwrap();
     // Otherwise no member could be added while one is down.
     let flags = || vec!["--strict-reconfig-check=false".to_owned()];
     let [a, b, c, d, e] =
         ["a", "b", "c", "d", "e"].map(|name| Member::new(Kind::Cairn, name).with_flags(flags()));
-    let first = [&a, &b, &c];
-    let mut servers = first.map(|member| member.launch(folder.path(), &first, "new"));
+    let initial = [&a, &b, &c];
+    let mut servers = initial.map(|member| member.launch(folder.path(), &initial, "new"));
     servers.iter_mut().for_each(Server::wait_ready);
     let b_id = status(servers[1].url()).await.header.unwrap().member_id;
     let c_id = status(servers[2].url()).await.header.unwrap().member_id;
-    let [mut away, old_b, old_c] = servers;
-    away.kill();
+    let [mut absent, old_b, old_c] = servers;
+    absent.kill();
 
-    let (_, new_d) = grow(old_b.url(), &d, &[&b, &c, &d], folder.path()).await;
-    shrink(new_d.url(), b_id).await;
-    let (_, new_e) = grow(new_d.url(), &e, &[&c, &d, &e], folder.path()).await;
-    shrink(new_e.url(), c_id).await;
+    let (_, new_d) = add_voter(old_b.url(), &d, &[&b, &c, &d], folder.path()).await;
+    remove_member(new_d.url(), b_id).await;
+    let (_, new_e) = add_voter(new_d.url(), &e, &[&c, &d, &e], folder.path()).await;
+    remove_member(new_e.url(), c_id).await;
     drop((old_b, old_c));
     put(new_e.url(), "meanwhile", "1").await;
-    away.restart();
-    let found = get(away.url(), "meanwhile", false).await;
+    absent.restart();
+    let found = get(absent.url(), "meanwhile", false).await;
     assert_eq!(found.as_deref(), Some("1"));
-    agree(&[away.url(), new_d.url(), new_e.url()]).await;
+    wait_for_equal_hashes(&[absent.url(), new_d.url(), new_e.url()]).await;
 }
 
-/// It has lost the entries that it acknowledged, and its vote.
+/// The member has lost the entries that it acknowledged, and its vote.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_without_its_data_does_not_found_its_cluster_again() {
+async fn member_with_lost_data_refuses_to_bootstrap() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let members = ["a", "b", "c"].map(|name| Member::new(kind, name));
@@ -373,10 +409,14 @@ async fn a_member_without_its_data_does_not_found_its_cluster_again() {
             let list = MemberListRequest { linearizable: true };
             let list = client.member_list(list).await.map_err(|e| e.to_string())?;
             let members = list.into_inner().members;
-            let known = members.iter().all(|one| !one.client_ur_ls.is_empty());
-            known.then_some(()).ok_or(format!("{members:?}"))
+            members
+                .iter()
+                .all(|member| !member.client_ur_ls.is_empty())
+                .then_some(())
+                .ok_or(format!("{members:?}"))
         })
         .await;
+
         let lost = &mut servers[0];
         lost.kill();
         std::fs::remove_dir_all(folder.path().join("a")).unwrap();
@@ -389,6 +429,7 @@ async fn a_member_without_its_data_does_not_found_its_cluster_again() {
             assert!(began.elapsed() < LIMIT, "{}", lost.log());
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
+
         assert_eq!(ended.code(), Some(1));
         let log = lost.log();
         assert!(log.contains("has already been bootstrapped"), "{log}");
@@ -398,22 +439,23 @@ async fn a_member_without_its_data_does_not_found_its_cluster_again() {
 
 /// Its identity comes from `--initial-cluster` alone, under any host name that resolves to its address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_joins_under_another_name_of_its_address() {
+async fn member_joins_under_host_name_alias() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
-        let (a, b) = (Member::new(kind, "a"), Member::new(kind, "b"));
-        let named = match kind {
+        let a = Member::new(kind, "a");
+        let b = Member::new(kind, "b");
+        let aliased_url = match kind {
             // etcd does not resolve `localhost`.
             Kind::Etcd => b.peer_url().to_owned(),
             _ => b.peer_url().replace("127.0.0.1", "localhost"),
         };
         let b = b.with_flags(vec![
-            format!("--initial-cluster={},b={named}", a.pair()),
+            format!("--initial-cluster={},b={aliased_url}", a.pair()),
             "--initial-advertise-peer-urls=http://localhost:2380".to_owned(),
         ]);
         let mut first = a.launch(folder.path(), &[&a], "new");
         first.wait_ready();
-        let (_, second) = grow(first.url(), &b, &[&a, &b], folder.path()).await;
+        let (_, second) = add_voter(first.url(), &b, &[&a, &b], folder.path()).await;
         put(second.url(), "key", "1").await;
     }
 }
@@ -429,13 +471,13 @@ async fn cairn_joins_leads_and_replaces_real_etcds() {
     for n in 0..50 {
         put(etcd.url(), &format!("k{}", n % 20), &n.to_string()).await;
     }
-    let (cairn_id, cairn) = grow(etcd.url(), &new, &[&old, &new], folder.path()).await;
+    let (cairn_id, cairn) = add_voter(etcd.url(), &new, &[&old, &new], folder.path()).await;
     assert_eq!(get(cairn.url(), "k19", false).await.as_deref(), Some("39"));
     put(cairn.url(), "through cairn", "1").await;
-    agree(&[etcd.url(), cairn.url()]).await;
+    wait_for_equal_hashes(&[etcd.url(), cairn.url()]).await;
 
     // Cairn is the leader of an etcd: reads, writes and leases go through the follower.
-    lead(etcd.url(), cairn_id).await;
+    transfer_leadership(etcd.url(), cairn_id).await;
     assert_eq!(leader(etcd.url()).await, cairn_id);
     put(etcd.url(), "through etcd", "2").await;
     assert_eq!(
@@ -451,16 +493,20 @@ async fn cairn_joins_leads_and_replaces_real_etcds() {
         let mut alive = lease.lease_keep_alive(alive).await.unwrap().into_inner();
         assert_eq!(alive.message().await.unwrap().unwrap().ttl, 600, "{id}");
     }
-    let ask = LeaseTimeToLiveRequest { id: 7, keys: true };
-    let left = lease.lease_time_to_live(ask).await.unwrap().into_inner();
-    assert_eq!(left.granted_ttl, 600);
-    agree(&[etcd.url(), cairn.url()]).await;
+    let request = LeaseTimeToLiveRequest { id: 7, keys: true };
+    let time_to_live = lease
+        .lease_time_to_live(request)
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(time_to_live.granted_ttl, 600);
+    wait_for_equal_hashes(&[etcd.url(), cairn.url()]).await;
 
     // Add a second Cairn, so that the etcd can be removed.
     let third = Member::new(Kind::Cairn, "third");
-    let (_, second) = grow(cairn.url(), &third, &[&old, &new, &third], folder.path()).await;
-    agree(&[etcd.url(), cairn.url(), second.url()]).await;
-    shrink(cairn.url(), etcd_id).await;
+    let (_, second) = add_voter(cairn.url(), &third, &[&old, &new, &third], folder.path()).await;
+    wait_for_equal_hashes(&[etcd.url(), cairn.url(), second.url()]).await;
+    remove_member(cairn.url(), etcd_id).await;
     etcd.kill();
     put(second.url(), "without etcd", "3").await;
     assert_eq!(
@@ -468,15 +514,15 @@ async fn cairn_joins_leads_and_replaces_real_etcds() {
         Some("3")
     );
     assert_eq!(get(second.url(), "k19", false).await.as_deref(), Some("39"));
-    agree(&[cairn.url(), second.url()]).await;
+    wait_for_equal_hashes(&[cairn.url(), second.url()]).await;
 }
 
 /// Each kind sends a snapshot to the other. A Cairn joins after etcd has truncated its log. An etcd joins, and later
 /// restarts, after Cairn has truncated its log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshots_go_both_ways_between_etcd_and_cairn() {
+async fn etcd_and_cairn_exchange_snapshots() {
     let folder = tempfile::tempdir().unwrap();
-    let member = |kind, name: &str| Member::new(kind, name).with_flags(short(kind));
+    let member = |kind, name: &str| Member::new(kind, name).with_flags(short_log_flags(kind));
     let old = member(Kind::Etcd, "old");
     let mut etcd = old.launch(folder.path(), &[&old], "new");
     etcd.wait_ready();
@@ -484,6 +530,7 @@ async fn snapshots_go_both_ways_between_etcd_and_cairn() {
     for n in 0..120 {
         put(etcd.url(), &format!("k{}", n % 30), &format!("{n}{value}")).await;
     }
+
     let mut lease = LeaseClient::new(channel(etcd.url()));
     let grant = LeaseGrantRequest { id: 77, ttl: 6000 };
     eventually("grant", async || lease.lease_grant(grant).await).await;
@@ -496,16 +543,16 @@ async fn snapshots_go_both_ways_between_etcd_and_cairn() {
     eventually("put", async || kv.put(attached.clone()).await).await;
 
     let new = member(Kind::Cairn, "new");
-    let (cairn_id, cairn) = grow(etcd.url(), &new, &[&old, &new], folder.path()).await;
+    let (cairn_id, cairn) = add_voter(etcd.url(), &new, &[&old, &new], folder.path()).await;
     assert!(cairn.log().contains("applied snapshot"), "{}", cairn.log());
-    agree(&[etcd.url(), cairn.url()]).await;
+    wait_for_equal_hashes(&[etcd.url(), cairn.url()]).await;
     let mut lease = LeaseClient::new(channel(cairn.url()));
-    let ask = LeaseTimeToLiveRequest { id: 77, keys: true };
-    let left = eventually("lease", async || lease.lease_time_to_live(ask).await).await;
-    assert_eq!(left.into_inner().keys, ["leased"]);
+    let request = LeaseTimeToLiveRequest { id: 77, keys: true };
+    let time_to_live = eventually("lease", async || lease.lease_time_to_live(request).await).await;
+    assert_eq!(time_to_live.into_inner().keys, ["leased"]);
 
     // Now the Cairn becomes leader and truncates its log, and an etcd joins.
-    lead(etcd.url(), cairn_id).await;
+    transfer_leadership(etcd.url(), cairn_id).await;
     assert_eq!(leader(cairn.url()).await, cairn_id);
     for n in 0..300 {
         put(cairn.url(), &format!("k{}", n % 40), &format!("{n}{value}")).await;
@@ -515,9 +562,10 @@ async fn snapshots_go_both_ways_between_etcd_and_cairn() {
         assert!(began.elapsed() < LIMIT, "{}", cairn.log());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
     let third = member(Kind::Etcd, "third");
     let all = [&old, &new, &third];
-    let (_, mut joined) = grow(cairn.url(), &third, &all, folder.path()).await;
+    let (_, mut joined) = add_voter(cairn.url(), &third, &all, folder.path()).await;
     assert!(
         cairn.log().contains("sent database snapshot"),
         "{}",
@@ -528,14 +576,15 @@ async fn snapshots_go_both_ways_between_etcd_and_cairn() {
         "{}",
         joined.log()
     );
-    agree(&[etcd.url(), cairn.url(), joined.url()]).await;
+    wait_for_equal_hashes(&[etcd.url(), cairn.url(), joined.url()]).await;
+
     // The received state survives a restart.
     joined.kill();
     put(cairn.url(), "while it is away", "1").await;
     joined.restart();
-    agree(&[etcd.url(), cairn.url(), joined.url()]).await;
+    wait_for_equal_hashes(&[etcd.url(), cairn.url(), joined.url()]).await;
     etcd.kill();
     put(joined.url(), "without the first", "1").await;
     etcd.restart();
-    agree(&[etcd.url(), cairn.url(), joined.url()]).await;
+    wait_for_equal_hashes(&[etcd.url(), cairn.url(), joined.url()]).await;
 }

@@ -39,19 +39,19 @@ fn bolttool(command: &str, file: &Path, more: &[&str]) -> Result<Vec<u8>, String
 }
 
 /// What bbolt finds in a file, after its own check of all pages.
-struct Found {
+struct BboltView {
     content: Content,
     page_bytes: u64,
     free_pages: u64,
 }
 
-fn read_by_bbolt(file: &Path) -> Result<Found, String> {
+fn read_with_bbolt(file: &Path) -> Result<BboltView, String> {
     let found: Value = serde_json::from_slice(&bolttool("read", file, &[])?).unwrap();
     let bytes = |value: &Value| STANDARD.decode(value.as_str().unwrap()).unwrap();
     let row = |row: &Value| (bytes(&row["key"]), bytes(&row["value"]));
     let rows = |bucket: &Value| bucket["rows"].as_array().unwrap().iter().map(row).collect();
     let buckets = found["buckets"].as_array().unwrap().iter();
-    Ok(Found {
+    Ok(BboltView {
         content: buckets
             .map(|bucket| (bytes(&bucket["name"]), rows(bucket)))
             .collect(),
@@ -66,29 +66,39 @@ fn read(file: &Path) -> Result<Content, Error> {
     database.check()?;
     let mut content = Content::new();
     for name in database.buckets()? {
-        let rows = database.rows(&name)?;
-        let rows = rows.map(|row| row.map(|(key, value)| (key.to_vec(), value.to_vec())));
+        let rows = database
+            .rows(&name)?
+            .map(|row| row.map(|(key, value)| (key.to_vec(), value.to_vec())));
         content.insert(name, rows.collect::<Result<_, _>>()?);
     }
     Ok(content)
 }
 
 /// Asserts that both readers find `content`.
-fn assert_holds(file: &Path, content: &Content) {
-    let theirs = read_by_bbolt(file).unwrap();
+fn assert_both_read(file: &Path, content: &Content) {
+    let bbolt_view = read_with_bbolt(file).unwrap();
     // Not assert_eq: its message would be megabytes long.
-    assert!(&theirs.content == content, "bbolt found other rows");
+    assert!(&bbolt_view.content == content, "bbolt found other rows");
     assert!(&read(file).unwrap() == content, "we found other rows");
 }
 
-/// Writes what `content` holds as one of our files. Long buckets with short keys are reserved, as `key` is in a snapshot.
+/// The size of bbolt's page header, and of each element header that follows it.
+const HEADER_BYTES: usize = 16;
+/// The maximum length of a key in etcd's bucket `key`: a revision and a tombstone mark.
+const REVISION_KEY_BYTES: usize = 18;
+
+/// Writes `content` with our writer. Long buckets with short keys are reserved, as `key` is in a snapshot.
 fn write(file: &Path, content: &Content) {
     let mut planner = Planner::new();
     for (name, rows) in content {
-        if rows.len() > 10_000 && rows.keys().all(|key| key.len() <= 18) {
-            let bytes = rows.iter().map(|(key, value)| 16 + key.len() + value.len());
+        if rows.len() > 10_000 && rows.keys().all(|key| key.len() <= REVISION_KEY_BYTES) {
+            let bytes = rows
+                .iter()
+                .map(|(key, value)| HEADER_BYTES + key.len() + value.len());
             let bytes = bytes.sum::<usize>() as u64;
-            planner.reserve_bucket(name, bytes, 18).unwrap();
+            planner
+                .reserve_bucket(name, bytes, REVISION_KEY_BYTES)
+                .unwrap();
             continue;
         }
         planner.bucket(name).unwrap();
@@ -96,6 +106,7 @@ fn write(file: &Path, content: &Content) {
             planner.row(key, value.len()).unwrap();
         }
     }
+
     let plan = planner.finish().unwrap();
     let length = plan.file_bytes();
     let sink = BufWriter::new(File::create(file).unwrap());
@@ -111,7 +122,7 @@ fn write(file: &Path, content: &Content) {
 }
 
 /// Rows of all lengths, with keys that `bolttool change` modifies.
-fn any_rows(rng: &mut StdRng, rows: usize) -> BTreeMap<Vec<u8>, Vec<u8>> {
+fn random_rows(rng: &mut StdRng, rows: usize) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let row = |_| {
         let mut key = format!("key{:04}", rng.random_range(0..2000)).into_bytes();
         if rng.random_range(0..40) == 0 {
@@ -129,20 +140,20 @@ fn any_rows(rng: &mut StdRng, rows: usize) -> BTreeMap<Vec<u8>, Vec<u8>> {
     (0..rows).map(row).collect()
 }
 
-fn any_content(seed: u64) -> Content {
+fn random_content(seed: u64) -> Content {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut content = Content::new();
     content.insert(b"empty".to_vec(), BTreeMap::new());
     for name in ["first", "second", "third"] {
         let rows = [1, 30, 3000][rng.random_range(0..3)];
-        content.insert(name.into(), any_rows(&mut rng, rows));
+        content.insert(name.into(), random_rows(&mut rng, rows));
     }
     content
 }
 
 /// Trees of all heights: many short rows, branches with a few of the longest keys, and branches that fit only one key
 /// each. With the last kind, bbolt's deletes reveal a branch that has a single child.
-fn high_content() -> Content {
+fn deep_trees() -> Content {
     let short = |i: u64| (i.to_be_bytes().to_vec(), vec![i as u8; 30]);
     let long = |i: u8| {
         let mut key = vec![1; MAX_KEY_BYTES];
@@ -163,66 +174,70 @@ fn high_content() -> Content {
 }
 
 #[test]
-fn bbolt_reads_what_we_write_and_goes_on_in_it() {
+fn bbolt_reads_and_modifies_our_files() {
     let folder = tempfile::tempdir().unwrap();
     for seed in 0..FILES {
         let file = folder.path().join(format!("{seed}.db"));
         let content = match seed {
             0 => Content::new(),
-            1 => high_content(),
-            seed => any_content(seed),
+            1 => deep_trees(),
+            seed => random_content(seed),
         };
         write(&file, &content);
         println!("seed {seed}, {} bytes", fs::metadata(&file).unwrap().len());
-        assert_holds(&file, &content);
+        assert_both_read(&file, &content);
         // bbolt checks all pages after each of these transactions.
         bolttool("change", &file, &[&seed.to_string(), "25"]).unwrap();
-        let changed = read_by_bbolt(&file).unwrap();
-        assert_holds(&file, &changed.content);
+        let changed = read_with_bbolt(&file).unwrap();
+        assert_both_read(&file, &changed.content);
         assert_eq!(changed.content == content, seed == 0);
         // Write the result again with our writer.
         write(&file, &changed.content);
-        assert_holds(&file, &changed.content);
+        assert_both_read(&file, &changed.content);
     }
 }
 
 #[test]
-fn we_read_what_bbolt_writes() {
+fn we_read_files_of_bbolt() {
     let folder = tempfile::tempdir().unwrap();
     for seed in 0..FILES {
         let sizes = ["1024", "4096", "16384", "65536"];
         for (page_bytes, options) in sizes.into_iter().zip([&[][..], &[], &["unsynced"], &[]]) {
             let file = folder.path().join(format!("{seed}-{page_bytes}.db"));
-            let (seed, transactions) = (seed.to_string(), (seed * 6).to_string());
+            let transactions = (seed * 6).to_string();
+            let seed = seed.to_string();
             let arguments = [&[&seed, &transactions, page_bytes][..], options].concat();
             bolttool("write", &file, &arguments).unwrap();
             println!("{arguments:?}");
-            let theirs = read_by_bbolt(&file).unwrap();
-            assert_eq!(theirs.page_bytes.to_string(), page_bytes);
-            assert!(theirs.free_pages > 0, "there is nothing in the freelist");
-            assert_holds(&file, &theirs.content);
+            let bbolt_view = read_with_bbolt(&file).unwrap();
+            assert_eq!(bbolt_view.page_bytes.to_string(), page_bytes);
+            assert!(
+                bbolt_view.free_pages > 0,
+                "there is nothing in the freelist"
+            );
+            assert_both_read(&file, &bbolt_view.content);
         }
     }
 }
 
 /// Such a freelist has another encoding, and spans many pages.
 #[test]
-fn we_read_a_freelist_that_is_longer_than_a_header_can_say() {
+fn we_read_freelist_above_65535_pages() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("db");
     bolttool("write", &file, &["1", "10", "1024", "longfree"]).unwrap();
-    let theirs = read_by_bbolt(&file).unwrap();
-    assert!(theirs.free_pages > u64::from(u16::MAX));
-    assert_holds(&file, &theirs.content);
+    let bbolt_view = read_with_bbolt(&file).unwrap();
+    assert!(bbolt_view.free_pages > u64::from(u16::MAX));
+    assert_both_read(&file, &bbolt_view.content);
 }
 
 /// etcd has no nested buckets. Their pages are checked, and their rows are not mistaken for the parent's.
 #[test]
-fn buckets_in_buckets_are_checked_and_not_read() {
+fn nested_buckets_are_checked_but_not_read() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("db");
     bolttool("write", &file, &["1", "10", "4096", "nested"]).unwrap();
-    read_by_bbolt(&file).unwrap();
+    read_with_bbolt(&file).unwrap();
     let database = Database::open(File::open(&file).unwrap()).unwrap();
     database.check().unwrap();
     assert!(database.buckets().unwrap().contains(&b"outer".to_vec()));
@@ -237,52 +252,66 @@ fn buckets_in_buckets_are_checked_and_not_read() {
 
 /// The comparison would prove nothing if bbolt's side accepted anything.
 #[test]
-fn bbolt_refuses_damaged_files_as_we_do() {
+fn bbolt_and_we_refuse_damaged_files() {
+    // Offsets in a page of bbolt.
+    const FLAGS_OFFSET: usize = 8;
+    const COUNT_OFFSET: usize = 10;
+    const META_CHECKSUM_OFFSET: usize = HEADER_BYTES + 56;
+    const LEAF_FLAG: u8 = 2;
+
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("db");
-    let content = any_content(2);
+    let content = random_content(2);
     write(&file, &content);
     let good = fs::read(&file).unwrap();
+
     let both_refuse = |bytes: &[u8], expected_text: &str| {
         fs::write(&file, bytes).unwrap();
-        assert!(read_by_bbolt(&file).is_err());
+        assert!(read_with_bbolt(&file).is_err());
         let error = read(&file).unwrap_err().to_string();
         assert!(error.contains(expected_text), "{error}");
     };
+
     // Keys out of order, in the first leaf that has two or more keys of the same length.
     let pages = good.chunks(PAGE_BYTES).position(|page| {
-        let leaf = page[8] == 2 && u16::from_le_bytes([page[10], page[11]]) > 2;
-        leaf && page[16 + 8..16 + 12] == page[32 + 8..32 + 12]
+        let count = u16::from_le_bytes([page[COUNT_OFFSET], page[COUNT_OFFSET + 1]]);
+        let key_length = |element: usize| &page[HEADER_BYTES * (element + 1)..][8..12];
+        page[FLAGS_OFFSET] == LEAF_FLAG && count > 2 && key_length(0) == key_length(1)
     });
-    let begin = pages.unwrap() * PAGE_BYTES;
-    let key = |element: usize| {
-        let at = begin + 16 + 16 * element;
-        let position = u32::from_le_bytes(good[at + 4..at + 8].try_into().unwrap());
-        at + position as usize
+    let page_start = pages.unwrap() * PAGE_BYTES;
+    // Bytes 4 to 8 of an element are the distance from the element to its key.
+    let key_offset = |element: usize| {
+        let offset = page_start + HEADER_BYTES * (element + 1);
+        let distance = u32::from_le_bytes(good[offset + 4..offset + 8].try_into().unwrap());
+        offset + distance as usize
     };
     let mut bytes = good.clone();
-    let second = bytes[key(1)..key(1) + 7].to_vec();
-    bytes[key(0)..key(0) + 7].copy_from_slice(&second);
+    let second_key = &good[key_offset(1)..][.."key0000".len()];
+    bytes[key_offset(0)..][..second_key.len()].copy_from_slice(second_key);
     both_refuse(&bytes, "is not behind");
-    // A page that is free and in use.
+
+    // A page that is free and in use: the freelist on page 2 gets one entry, page 3.
     let mut bytes = good.clone();
-    bytes[2 * PAGE_BYTES + 10] = 1;
-    bytes[2 * PAGE_BYTES + 16] = 3;
+    bytes[2 * PAGE_BYTES + COUNT_OFFSET] = 1;
+    bytes[2 * PAGE_BYTES + HEADER_BYTES] = 3;
     both_refuse(&bytes, "page 3 is damaged: is in use and in the freelist");
-    // Both meta pages.
+
+    // The checksums of both meta pages.
     let mut bytes = good.clone();
-    bytes[16 + 56] ^= 1;
-    bytes[PAGE_BYTES + 16 + 56] ^= 1;
+    bytes[META_CHECKSUM_OFFSET] ^= 1;
+    bytes[PAGE_BYTES + META_CHECKSUM_OFFSET] ^= 1;
     both_refuse(&bytes, "checksum");
+
     fs::write(&file, &good).unwrap();
-    assert_holds(&file, &content);
+    assert_both_read(&file, &content);
 }
 
 async fn hash(url: &str) -> HashKvResponse {
     let mut maintenance = MaintenanceClient::new(client::channel(url));
     let request = HashKvRequest { revision: 0 };
-    let hash = client::eventually("hash", async || maintenance.hash_kv(request).await).await;
-    hash.into_inner()
+    client::eventually("hash", async || maintenance.hash_kv(request).await)
+        .await
+        .into_inner()
 }
 
 /// Runs puts, overwrites, deletes, leases and a compaction, so that the file is a realistic etcd database.
@@ -310,6 +339,7 @@ async fn fill(url: &str, leases: RangeInclusive<i64>) {
             kv.delete_range(request).await.unwrap();
         }
     }
+
     let mut lease = LeaseClient::new(client::channel(url));
     for id in leases {
         let grant = LeaseGrantRequest { id, ttl: 10_000 };
@@ -324,7 +354,7 @@ async fn fill(url: &str, leases: RangeInclusive<i64>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcds_own_file_is_read_and_etcd_runs_on_ours() {
+async fn etcd_runs_on_our_rewrite_of_its_file() {
     let folder = tempfile::tempdir().unwrap();
     let mut etcd = Server::start(Kind::Etcd, folder.path(), &[]);
     fill(etcd.url(), 1..=20).await;
@@ -332,8 +362,8 @@ async fn etcds_own_file_is_read_and_etcd_runs_on_ours() {
     etcd.stop();
 
     let file = folder.path().join("data/member/snap/db");
-    let content = read_by_bbolt(&file).unwrap().content;
-    assert_holds(&file, &content);
+    let content = read_with_bbolt(&file).unwrap().content;
+    assert_both_read(&file, &content);
     assert!(content[b"key".as_slice()].len() > 500);
     assert_eq!(content[b"lease".as_slice()].len(), 20);
     assert!(content[b"meta".as_slice()].contains_key(b"consistent_index".as_slice()));
@@ -341,7 +371,7 @@ async fn etcds_own_file_is_read_and_etcd_runs_on_ours() {
     // Replace etcd's file with a file of ours that has the same rows.
     let ours = folder.path().join("ours");
     write(&ours, &content);
-    assert_holds(&ours, &content);
+    assert_both_read(&ours, &content);
     assert!(fs::metadata(&ours).unwrap().len() <= fs::metadata(&file).unwrap().len());
     fs::rename(&ours, &file).unwrap();
     etcd.restart();
@@ -356,8 +386,8 @@ async fn etcds_own_file_is_read_and_etcd_runs_on_ours() {
     fill(etcd.url(), 21..=30).await;
     let before = hash(etcd.url()).await;
     etcd.stop();
-    let content = read_by_bbolt(&file).unwrap().content;
-    assert_holds(&file, &content);
+    let content = read_with_bbolt(&file).unwrap().content;
+    assert_both_read(&file, &content);
     etcd.restart();
     assert_eq!(hash(etcd.url()).await.hash, before.hash);
 }

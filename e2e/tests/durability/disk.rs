@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use e2e::{
     Kind, Member, Server, Volume,
-    client::{agree, channel, eventually, get, put, renew, shrink, status},
+    client::{channel, eventually, get, put, remove_member, renew, status, wait_for_equal_hashes},
     powerfs::PowerFs,
 };
 use proto::etcdserverpb::{
@@ -19,15 +19,15 @@ use tonic::Status;
 use crate::cluster::lag::Lag;
 
 /// The size of a disk, and the free space that a member needs with segments of 1 MiB.
-const DISK: u64 = 96 << 20;
-const LOW: u64 = 16 << 20;
+const DISK_BYTES: u64 = 96 << 20;
+const MIN_FREE_BYTES: u64 = 16 << 20;
 const FLAGS: [&str; 2] = [
     "--cairn-wal-segment-bytes=1048576",
     "--snapshot-catchup-entries=10",
 ];
 /// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(50);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const NO_SPACE: &str = "database space exceeded";
 
 async fn try_put(url: &str, key: &str, value: Vec<u8>) -> Result<(), Status> {
@@ -40,19 +40,19 @@ async fn try_put(url: &str, key: &str, value: Vec<u8>) -> Result<(), Status> {
 }
 
 /// Waits until writes are rejected with etcd's error.
-async fn refuses(url: &str) {
+async fn wait_writes_refused(url: &str) {
     let began = Instant::now();
     loop {
         match try_put(url, "refused", b"v".to_vec()).await {
             Err(status) if status.message().contains(NO_SPACE) => return,
-            answer => assert!(began.elapsed() < LIMIT, "{answer:?}"),
+            response => assert!(began.elapsed() < TIMEOUT, "{response:?}"),
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until writes succeed again, without a manual disarm.
-async fn takes(url: &str) {
+async fn wait_writes_accepted(url: &str) {
     eventually("a write with room on the disk", async || {
         try_put(url, "taken", b"v".to_vec()).await
     })
@@ -65,15 +65,19 @@ async fn alarms(url: &str) -> Vec<AlarmMember> {
         action: AlarmAction::Get as i32,
         ..AlarmRequest::default()
     };
-    let answer = eventually("alarms", async || client.alarm(request).await).await;
-    answer.into_inner().alarms
+    eventually("alarms", async || client.alarm(request).await)
+        .await
+        .into_inner()
+        .alarms
 }
 
 async fn hash(url: &str, revision: i64) -> u32 {
     let mut client = MaintenanceClient::new(channel(url));
     let request = HashKvRequest { revision };
-    let hash = eventually("hash", async || client.hash_kv(request).await).await;
-    hash.into_inner().hash
+    eventually("hash", async || client.hash_kv(request).await)
+        .await
+        .into_inner()
+        .hash
 }
 
 async fn revision(url: &str) -> i64 {
@@ -82,23 +86,27 @@ async fn revision(url: &str) -> i64 {
         key: "k".into(),
         ..RangeRequest::default()
     };
-    let answer = eventually("read", async || kv.range(request.clone()).await).await;
-    answer.into_inner().header.unwrap().revision
+    eventually("read", async || kv.range(request.clone()).await)
+        .await
+        .into_inner()
+        .header
+        .unwrap()
+        .revision
 }
 
 /// Checks the requests that etcd allows under NOSPACE: reads, deletes and compactions.
-async fn serves_the_rest(url: &str, deleted: &str) {
+async fn assert_serves_all_but_puts(url: &str, key_to_delete: &str) {
     assert_eq!(get(url, "k", false).await.as_deref(), Some("v"));
     assert_eq!(get(url, "k", true).await.as_deref(), Some("v"));
     let mut kv = KvClient::new(channel(url));
     let delete = DeleteRangeRequest {
-        key: deleted.to_owned().into(),
+        key: key_to_delete.to_owned().into(),
         ..DeleteRangeRequest::default()
     };
-    let gone = kv.delete_range(delete).await.unwrap().into_inner();
-    assert_eq!(gone.deleted, 1);
+    let response = kv.delete_range(delete).await.unwrap().into_inner();
+    assert_eq!(response.deleted, 1);
     let compact = CompactionRequest {
-        revision: gone.header.unwrap().revision,
+        revision: response.header.unwrap().revision,
         physical: true,
     };
     kv.compact(compact).await.unwrap();
@@ -108,17 +116,17 @@ async fn wait_for_log(server: &Server, text: &str) {
     let began = Instant::now();
     while !server.log().contains(text) {
         assert!(
-            began.elapsed() < LIMIT,
+            began.elapsed() < TIMEOUT,
             "{text:?} is missing:\n{}",
             server.log()
         );
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 #[tokio::test]
-async fn a_disk_that_fills_up_refuses_writes_until_there_is_room() {
-    let volume = Volume::new(DISK);
+async fn nearly_full_disk_refuses_writes_until_freed() {
+    let volume = Volume::new(DISK_BYTES);
     let mut server = Server::start(Kind::Cairn, volume.path(), &FLAGS);
     let url = server.url().to_owned();
     put(&url, "k", "v").await;
@@ -126,8 +134,8 @@ async fn a_disk_that_fills_up_refuses_writes_until_there_is_room() {
     put(&url, "gone later", "v").await;
     assert!(alarms(&url).await.is_empty());
 
-    volume.fill(LOW / 2);
-    refuses(&url).await;
+    volume.fill(MIN_FREE_BYTES / 2);
+    wait_writes_refused(&url).await;
     wait_for_log(&server, "the disk is nearly full").await;
     let id = status(&url).await.header.unwrap().member_id;
     let raised = AlarmMember {
@@ -135,7 +143,7 @@ async fn a_disk_that_fills_up_refuses_writes_until_there_is_room() {
         alarm: AlarmType::Nospace as i32,
     };
     assert_eq!(alarms(&url).await, [raised]);
-    serves_the_rest(&url, "gone").await;
+    assert_serves_all_but_puts(&url, "gone").await;
 
     // A user may disarm the alarm. It is raised again while the disk is still full.
     let mut client = MaintenanceClient::new(channel(&url));
@@ -145,17 +153,17 @@ async fn a_disk_that_fills_up_refuses_writes_until_there_is_room() {
         alarm: AlarmType::Nospace as i32,
     };
     client.alarm(disarm).await.unwrap();
-    refuses(&url).await;
+    wait_writes_refused(&url).await;
 
     // The alarm survives a kill, and the restarted member knows that it raised the alarm itself.
     server.kill();
     server.restart();
     assert_eq!(alarms(&url).await, [raised]);
-    refuses(&url).await;
-    serves_the_rest(&url, "gone later").await;
+    wait_writes_refused(&url).await;
+    assert_serves_all_but_puts(&url, "gone later").await;
 
     volume.clear();
-    takes(&url).await;
+    wait_writes_accepted(&url).await;
     assert!(alarms(&url).await.is_empty());
     assert_eq!(get(&url, "k", false).await.as_deref(), Some("v"));
     assert_eq!(get(&url, "gone", false).await, None);
@@ -164,8 +172,8 @@ async fn a_disk_that_fills_up_refuses_writes_until_there_is_room() {
 
 /// A member that also exceeds its quota keeps rejecting writes: only a user disarms that alarm.
 #[tokio::test]
-async fn a_quota_alarm_is_not_disarmed_automatically() {
-    let volume = Volume::new(DISK);
+async fn quota_alarm_is_not_disarmed_automatically() {
+    let volume = Volume::new(DISK_BYTES);
     let more = [&FLAGS[..], &["--quota-backend-bytes=1048576"]].concat();
     let mut server = Server::start(Kind::Cairn, volume.path(), &more);
     let url = server.url().to_owned();
@@ -176,14 +184,14 @@ async fn a_quota_alarm_is_not_disarmed_automatically() {
             break;
         }
     }
-    refuses(&url).await;
-    volume.fill(LOW / 2);
+    wait_writes_refused(&url).await;
+    volume.fill(MIN_FREE_BYTES / 2);
     tokio::time::sleep(Duration::from_millis(2500)).await;
     volume.clear();
     server.kill();
     server.restart();
     tokio::time::sleep(Duration::from_millis(2500)).await;
-    refuses(&url).await;
+    wait_writes_refused(&url).await;
     assert_eq!(alarms(&url).await.len(), 1);
 }
 
@@ -191,36 +199,35 @@ async fn a_quota_alarm_is_not_disarmed_automatically() {
 fn bytes_in(folder: &std::path::Path) -> u64 {
     let files = std::fs::read_dir(folder).unwrap();
     // Files may be removed meanwhile.
-    let lengths = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len()));
-    lengths.sum()
+    files
+        .filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
+        .sum()
 }
 
 #[tokio::test]
-async fn a_full_disk_ends_the_member_clearly_and_loses_nothing() {
-    let volume = Volume::new(DISK);
+async fn full_disk_stops_member_without_data_loss() {
+    let volume = Volume::new(DISK_BYTES);
     let mut server = Server::start(Kind::Cairn, volume.path(), &FLAGS);
     let url = server.url().to_owned();
     put(&url, "k", "v").await;
     let mut rng = StdRng::seed_from_u64(1);
-    let mut values = Vec::new();
     for number in 0..40 {
         let mut value = vec![0; 300 << 10];
         rng.fill_bytes(&mut value);
         let key = format!("large{number}");
         eventually("put", async || try_put(&url, &key, value.clone()).await).await;
-        values.push((key, value));
     }
-    let (before, revision) = {
-        let revision = revision(&url).await;
-        (hash(&url, revision).await, revision)
-    };
+    let revision = revision(&url).await;
+    let before = hash(&url, revision).await;
+
     // Segments that are dropped later would free enough space for writes.
     let log = volume.path().join("data/member/wal");
     let began = Instant::now();
-    while bytes_in(&log) > LOW / 2 {
-        assert!(began.elapsed() < LIMIT, "the log stays long");
-        tokio::time::sleep(POLL).await;
+    while bytes_in(&log) > MIN_FREE_BYTES / 2 {
+        assert!(began.elapsed() < TIMEOUT, "the log stays long");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     volume.fill(0);
     // The engine rewrites all rows, and runs out of space.
     let mut client = MaintenanceClient::new(channel(&url));
@@ -230,7 +237,7 @@ async fn a_full_disk_ends_the_member_clearly_and_loses_nothing() {
         if let Some(status) = server.ended() {
             break status;
         }
-        assert!(began.elapsed() < LIMIT, "it goes on:\n{}", server.log());
+        assert!(began.elapsed() < TIMEOUT, "it goes on:\n{}", server.log());
     };
     let log = server.log();
     assert_eq!(status.code(), Some(1), "{log}");
@@ -241,18 +248,18 @@ async fn a_full_disk_ends_the_member_clearly_and_loses_nothing() {
 
     // After a restart the member has the space of the ballast file, and serves everything except writes.
     server.restart();
-    refuses(&url).await;
+    wait_writes_refused(&url).await;
     assert_eq!(get(&url, "k", false).await.as_deref(), Some("v"));
     assert_eq!(hash(&url, revision).await, before);
     volume.clear();
-    takes(&url).await;
+    wait_writes_accepted(&url).await;
     assert_eq!(hash(&url, revision).await, before);
 }
 
 /// The log grows while writes are rejected, because deletes and compactions are entries too. No segment is preallocated
 /// then, and a preallocation that failed then does not stop the member later.
 #[tokio::test]
-async fn the_log_leaves_the_last_room_to_the_engine() {
+async fn log_preallocation_leaves_last_space_to_engine() {
     const SEGMENT: u64 = 16 << 20;
     /// Nearly the largest request.
     const LARGE: usize = 1 << 20;
@@ -261,26 +268,30 @@ async fn the_log_leaves_the_last_room_to_the_engine() {
     let mut server = Server::start(Kind::Cairn, volume.path(), &[&flag, FLAGS[1]]);
     let url = server.url().to_owned();
     put(&url, "k", "v").await;
+
     let log = volume.path().join("data/member/wal");
-    let drafts = || {
-        let names = std::fs::read_dir(&log).unwrap();
-        let mut names: Vec<_> = names.map(|entry| entry.unwrap().path()).collect();
-        names.retain(|path| path.extension().is_some_and(|end| end == "tmp"));
+    let preallocated_count = || {
+        let mut names: Vec<_> = std::fs::read_dir(&log)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+            .collect();
+        names.retain(|path| path.extension().is_some_and(|extension| extension == "tmp"));
         names.len()
     };
     // A segment is preallocated when the previous one comes into use.
-    let until_one_is_ready = async || {
+    let wait_for_preallocation = async || {
         let began = Instant::now();
-        while drafts() == 0 {
-            assert!(began.elapsed() < LIMIT, "nothing is ready");
+        while preallocated_count() == 0 {
+            assert!(began.elapsed() < TIMEOUT, "nothing is ready");
             try_put(&url, "ready", vec![b'x'; LARGE]).await.unwrap();
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    until_one_is_ready().await;
+
+    wait_for_preallocation().await;
     let free = 3 * SEGMENT / 4;
     volume.fill(free);
-    refuses(&url).await;
+    wait_writes_refused(&url).await;
     // One cut uses the preallocated segment, and there is no space for another.
     let mut kv = KvClient::new(channel(&url));
     for _ in 0..SEGMENT as usize / LARGE {
@@ -292,52 +303,57 @@ async fn the_log_leaves_the_last_room_to_the_engine() {
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(volume.free() > free / 2, "{} are left", volume.free());
+
     volume.clear();
-    takes(&url).await;
+    wait_writes_accepted(&url).await;
     for number in 0..4 * SEGMENT as usize / LARGE {
         let key = format!("large{}", number % 8);
         try_put(&url, &key, vec![b'x'; LARGE]).await.unwrap();
     }
 
     // A restart first deletes the old preallocated segment, and creates no new one.
-    until_one_is_ready().await;
+    wait_for_preallocation().await;
     volume.fill(free);
     server.kill();
     server.restart();
-    refuses(&url).await;
-    assert_eq!(drafts(), 0);
+    wait_writes_refused(&url).await;
+    assert_eq!(preallocated_count(), 0);
     assert!(volume.free() > free, "{} are left", volume.free());
     volume.clear();
-    takes(&url).await;
+    wait_writes_accepted(&url).await;
 }
 
 /// Three members, of which the first has its data on `disk`.
-async fn three(disk: &std::path::Path, rest: &std::path::Path, flags: &[&str]) -> Vec<Server> {
-    three_with(
+async fn start_cluster(
+    disk: &std::path::Path,
+    folder: &std::path::Path,
+    flags: &[&str],
+) -> Vec<Server> {
+    start_cluster_with(
         Member::new(Kind::Cairn, "a").with_data_on(disk),
-        rest,
+        folder,
         flags,
     )
 }
 
 /// The same with a given first member.
-fn three_with(first: Member, rest: &std::path::Path, flags: &[&str]) -> Vec<Server> {
+fn start_cluster_with(first: Member, folder: &std::path::Path, flags: &[&str]) -> Vec<Server> {
     let flags: Vec<String> = flags.iter().map(|&flag| flag.to_owned()).collect();
     let others = ["b", "c"].map(|name| Member::new(Kind::Cairn, name));
     let [second, third] = others;
     let members = [first, second, third].map(|member| member.with_flags(flags.clone()));
-    Server::found(rest, &members)
+    Server::found(folder, &members)
 }
 
 /// Transfers leadership to the first member, or away from it.
-async fn lead(servers: &[Server], first_leads: bool) {
+async fn move_leadership(servers: &[Server], to_first: bool) {
     let began = Instant::now();
     let id = status(servers[0].url()).await.header.unwrap().member_id;
     let other = status(servers[1].url()).await.header.unwrap().member_id;
-    let target_id = if first_leads { id } else { other };
+    let target_id = if to_first { id } else { other };
     loop {
         let leader = status(servers[0].url()).await.leader;
-        if leader != 0 && (leader == id) == first_leads {
+        if leader != 0 && (leader == id) == to_first {
             return;
         }
         for server in servers {
@@ -345,27 +361,27 @@ async fn lead(servers: &[Server], first_leads: bool) {
             // Only the leader accepts this request.
             let _ = client.move_leader(MoveLeaderRequest { target_id }).await;
         }
-        assert!(began.elapsed() < LIMIT, "it does not lead");
-        tokio::time::sleep(POLL).await;
+        assert!(began.elapsed() < TIMEOUT, "it does not lead");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 #[tokio::test]
-async fn a_follower_whose_disk_fills_up_speaks_for_the_cluster() {
-    let volume = Volume::new(DISK);
-    let rest = tempfile::tempdir().unwrap();
-    let servers = three(volume.path(), rest.path(), &FLAGS).await;
-    lead(&servers, false).await;
+async fn full_follower_disk_blocks_cluster_writes() {
+    let volume = Volume::new(DISK_BYTES);
+    let folder = tempfile::tempdir().unwrap();
+    let servers = start_cluster(volume.path(), folder.path(), &FLAGS).await;
+    move_leadership(&servers, false).await;
     let url = servers[1].url();
     put(url, "k", "v").await;
     put(url, "gone", "v").await;
-    volume.fill(LOW / 2);
-    refuses(url).await;
+    volume.fill(MIN_FREE_BYTES / 2);
+    wait_writes_refused(url).await;
     let id = status(servers[0].url()).await.header.unwrap().member_id;
     assert_eq!(alarms(url).await[0].member_id, id);
-    serves_the_rest(url, "gone").await;
+    assert_serves_all_but_puts(url, "gone").await;
     volume.clear();
-    takes(url).await;
+    wait_writes_accepted(url).await;
     assert!(alarms(url).await.is_empty());
     let revision = revision(url).await;
     let expected = hash(url, revision).await;
@@ -376,46 +392,47 @@ async fn a_follower_whose_disk_fills_up_speaks_for_the_cluster() {
 
 /// At its start, the member has not applied its own alarm yet.
 #[tokio::test]
-async fn an_alarm_goes_when_its_member_comes_back_with_room() {
-    let volume = Volume::new(DISK);
-    let rest = tempfile::tempdir().unwrap();
-    let mut servers = three(volume.path(), rest.path(), &FLAGS).await;
-    lead(&servers, false).await;
+async fn alarm_clears_when_member_restarts_with_space() {
+    let volume = Volume::new(DISK_BYTES);
+    let folder = tempfile::tempdir().unwrap();
+    let mut servers = start_cluster(volume.path(), folder.path(), &FLAGS).await;
+    move_leadership(&servers, false).await;
     for _ in 0..3 {
-        volume.fill(LOW / 2);
-        refuses(servers[1].url()).await;
+        volume.fill(MIN_FREE_BYTES / 2);
+        wait_writes_refused(servers[1].url()).await;
         servers[0].kill();
         volume.clear();
         servers[0].restart();
-        takes(servers[1].url()).await;
+        wait_writes_accepted(servers[1].url()).await;
     }
 }
 
 /// Waits until the member at `url` reports a leader other than `id`.
-async fn other_than(id: u64, url: &str) {
+async fn wait_for_leader_other_than(id: u64, url: &str) {
     let began = Instant::now();
     loop {
         let leader = status(url).await.leader;
         if leader != 0 && leader != id {
             return;
         }
-        assert!(began.elapsed() < LIMIT, "{id:x} still leads");
-        tokio::time::sleep(POLL).await;
+        assert!(began.elapsed() < TIMEOUT, "{id:x} still leads");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 #[tokio::test]
-async fn a_leader_whose_disk_hangs_leads_no_more() {
+async fn leader_with_hung_disk_loses_leadership() {
     let power = PowerFs::new(1);
-    let rest = tempfile::tempdir().unwrap();
-    let servers = three(power.path(), rest.path(), &FLAGS).await;
+    let folder = tempfile::tempdir().unwrap();
+    let servers = start_cluster(power.path(), folder.path(), &FLAGS).await;
     put(servers[1].url(), "k", "v").await;
-    lead(&servers, true).await;
+    move_leadership(&servers, true).await;
     let id = status(servers[0].url()).await.header.unwrap().member_id;
+
     let hang = power.hang();
     // The hang goes unnoticed until something is written. The other members are a quorum meanwhile.
     put(servers[1].url(), "it hangs", "v").await;
-    other_than(id, servers[1].url()).await;
+    wait_for_leader_other_than(id, servers[1].url()).await;
     for (number, server) in servers[1..].iter().enumerate() {
         put(server.url(), &format!("while it hangs {number}"), "v").await;
     }
@@ -425,6 +442,7 @@ async fn a_leader_whose_disk_hangs_leads_no_more() {
             .as_deref(),
         Some("v")
     );
+
     drop(hang);
     // The member continues as a follower, without a restart.
     assert_eq!(
@@ -433,7 +451,7 @@ async fn a_leader_whose_disk_hangs_leads_no_more() {
             .as_deref(),
         Some("v")
     );
-    other_than(id, servers[0].url()).await;
+    wait_for_leader_other_than(id, servers[0].url()).await;
     let revision = revision(servers[1].url()).await;
     let expected = hash(servers[1].url(), revision).await;
     for server in &servers {
@@ -443,14 +461,14 @@ async fn a_leader_whose_disk_hangs_leads_no_more() {
 
 /// With its log on a separate disk, a leader keeps committing entries that it cannot apply.
 #[tokio::test]
-async fn a_leader_whose_data_hangs_leads_no_more() {
+async fn leader_with_hung_data_disk_loses_leadership() {
     use proto::etcdserverpb::{MemberAddRequest, cluster_client::ClusterClient};
     let power = PowerFs::new(1);
-    let rest = tempfile::tempdir().unwrap();
-    let log = format!("--wal-dir={}", rest.path().join("log").display());
+    let folder = tempfile::tempdir().unwrap();
+    let log = format!("--wal-dir={}", folder.path().join("log").display());
     let first = Member::new(Kind::Cairn, "a").with_data_on(power.path());
-    let servers = three_with(first.with_flags(vec![log]), rest.path(), &FLAGS);
-    lead(&servers, true).await;
+    let servers = start_cluster_with(first.with_flags(vec![log]), folder.path(), &FLAGS);
+    move_leadership(&servers, true).await;
     let id = status(servers[0].url()).await.header.unwrap().member_id;
     let hang = power.hang();
     // Applying a membership change waits for the disk.
@@ -463,28 +481,29 @@ async fn a_leader_whose_data_hangs_leads_no_more() {
         cluster.member_add(learner.clone()).await
     })
     .await;
-    other_than(id, servers[1].url()).await;
+    wait_for_leader_other_than(id, servers[1].url()).await;
     drop(hang);
-    other_than(id, servers[0].url()).await;
+    wait_for_leader_other_than(id, servers[0].url()).await;
     put(servers[0].url(), "k", "v").await;
 }
 
 /// The new leader expires leases that are not renewed there. So a renewal at the old leader must fail, and the old
 /// leader must not expire leases that are renewed at the new one.
 #[tokio::test]
-async fn a_leader_whose_disk_hangs_decides_about_no_lease() {
+async fn leader_with_hung_disk_stops_managing_leases() {
     const TTL: u64 = 5;
     let id = 7;
     let power = PowerFs::new(1);
-    let rest = tempfile::tempdir().unwrap();
-    let servers = three(power.path(), rest.path(), &FLAGS).await;
+    let folder = tempfile::tempdir().unwrap();
+    let servers = start_cluster(power.path(), folder.path(), &FLAGS).await;
     let url = servers[1].url();
     let grant = LeaseGrantRequest {
         id,
         ttl: TTL as i64,
     };
-    lead(&servers, true).await;
+    move_leadership(&servers, true).await;
     let leader = status(servers[0].url()).await.leader;
+
     LeaseClient::new(channel(url))
         .lease_grant(grant)
         .await
@@ -496,9 +515,10 @@ async fn a_leader_whose_disk_hangs_decides_about_no_lease() {
         ..PutRequest::default()
     };
     KvClient::new(channel(url)).put(leased).await.unwrap();
+
     let hang = power.hang();
     put(url, "it hangs", "v").await;
-    other_than(leader, url).await;
+    wait_for_leader_other_than(leader, url).await;
     let renewal = renew(channel(servers[0].url()), id).await;
     assert_eq!(renewal.unwrap_err().message(), "not a primary lessor");
     let began = Instant::now();
@@ -506,8 +526,9 @@ async fn a_leader_whose_disk_hangs_decides_about_no_lease() {
         assert_eq!(renew(channel(url), id).await.unwrap(), TTL as i64);
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
+
     drop(hang);
-    other_than(leader, servers[0].url()).await;
+    wait_for_leader_other_than(leader, servers[0].url()).await;
     // An overdue revocation by the old leader would be applied by now.
     put(servers[0].url(), "it goes on", "v").await;
     assert_eq!(
@@ -518,8 +539,9 @@ async fn a_leader_whose_disk_hangs_decides_about_no_lease() {
 }
 
 #[tokio::test]
-async fn the_log_may_lie_on_a_disk_of_its_own() {
-    let (volume, folder) = (Volume::new(DISK), tempfile::tempdir().unwrap());
+async fn wal_dir_works_on_separate_disk() {
+    let volume = Volume::new(DISK_BYTES);
+    let folder = tempfile::tempdir().unwrap();
     let log = volume.path().join("log.m");
     let flag = format!("--wal-dir={}", log.display());
     let mut server = Server::start(Kind::Cairn, folder.path(), &[&flag, FLAGS[0]]);
@@ -539,41 +561,41 @@ async fn the_log_may_lie_on_a_disk_of_its_own() {
     wait_for_log(&refused, "is a mount point").await;
     let began = Instant::now();
     while refused.ended().is_none() {
-        assert!(began.elapsed() < LIMIT, "{}", refused.log());
-        tokio::time::sleep(POLL).await;
+        assert!(began.elapsed() < TIMEOUT, "{}", refused.log());
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The disk alarm of a member that is down does not block the cluster.
 #[tokio::test]
-async fn a_full_disk_blocks_no_writes_when_its_member_is_gone() {
-    let volume = Volume::new(DISK);
-    let rest = tempfile::tempdir().unwrap();
-    let mut servers = three(volume.path(), rest.path(), &FLAGS).await;
+async fn disk_alarm_of_absent_member_blocks_no_writes() {
+    let volume = Volume::new(DISK_BYTES);
+    let folder = tempfile::tempdir().unwrap();
+    let mut servers = start_cluster(volume.path(), folder.path(), &FLAGS).await;
     let url = servers[1].url().to_owned();
     put(&url, "k", "v").await;
     let id = status(servers[0].url()).await.header.unwrap().member_id;
-    volume.fill(LOW / 4);
-    refuses(&url).await;
+    volume.fill(MIN_FREE_BYTES / 4);
+    wait_writes_refused(&url).await;
     servers[0].kill();
-    takes(&url).await;
+    wait_writes_accepted(&url).await;
     assert!(alarms(&url).await.is_empty());
 
     // The member restarts, and its disk is still full.
-    volume.fill(LOW / 8);
+    volume.fill(MIN_FREE_BYTES / 8);
     servers[0].relaunch();
-    refuses(&url).await;
+    wait_writes_refused(&url).await;
     assert_eq!(alarms(&url).await[0].member_id, id);
 
     // A removed member never returns, so there is no waiting period.
     servers[0].kill();
-    shrink(&url, id).await;
-    takes(&url).await;
+    remove_member(&url, id).await;
+    wait_writes_accepted(&url).await;
     assert!(alarms(&url).await.is_empty());
 }
 
 /// An incompressible value.
-fn random(rng: &mut StdRng) -> Vec<u8> {
+fn random_value(rng: &mut StdRng) -> Vec<u8> {
     let mut value = vec![0; 1 << 20];
     rng.fill_bytes(&mut value);
     value
@@ -581,29 +603,34 @@ fn random(rng: &mut StdRng) -> Vec<u8> {
 
 /// Three members with about 24 MiB of state. The first one, on `volume`, is stopped, has an older state of the same
 /// size, and supports failpoints. The others have truncated their logs since.
-async fn one_is_behind(volume: &Volume, rest: &std::path::Path) -> Vec<Server> {
+async fn start_cluster_with_lagging_member(
+    volume: &Volume,
+    folder: &std::path::Path,
+) -> Vec<Server> {
     const KEYS: usize = 24;
     let first = Member::new(Kind::Cairn, "a").with_data_on(volume.path());
-    let mut servers = three_with(first.with_failpoints(""), rest, &FLAGS);
+    let mut servers = start_cluster_with(first.with_failpoints(""), folder, &FLAGS);
     let mut rng = StdRng::seed_from_u64(2);
     let url = servers[1].url().to_owned();
     for key in 0..KEYS {
-        let value = random(&mut rng);
+        let value = random_value(&mut rng);
         let key = format!("k{key}");
         eventually("put", async || try_put(&url, &key, value.clone()).await).await;
     }
-    agree(&[servers[0].url(), &url]).await;
+    wait_for_equal_hashes(&[servers[0].url(), &url]).await;
+
     servers[0].kill();
     let lag = Lag::begin(&servers[1]);
     for number in 0.. {
-        let value = random(&mut rng);
+        let value = random_value(&mut rng);
         let key = format!("k{}", number % KEYS);
         eventually("put", async || try_put(&url, &key, value.clone()).await).await;
         if number >= KEYS && lag.needs_snapshot(&servers[1..]) {
             break;
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     let compact = CompactionRequest {
         revision: revision(&url).await,
         physical: true,
@@ -617,46 +644,46 @@ async fn one_is_behind(volume: &Volume, rest: &std::path::Path) -> Vec<Server> {
 
 /// Once its log is reset to such a snapshot, a member has nothing else to start from.
 #[tokio::test]
-async fn a_snapshot_that_does_not_fit_is_not_taken() {
-    let volume = Volume::new(2 * DISK);
-    let rest = tempfile::tempdir().unwrap();
-    let mut servers = one_is_behind(&volume, rest.path()).await;
+async fn snapshot_waits_for_enough_disk_space() {
+    let volume = Volume::new(2 * DISK_BYTES);
+    let folder = tempfile::tempdir().unwrap();
+    let mut servers = start_cluster_with_lagging_member(&volume, folder.path()).await;
     let url = servers[1].url().to_owned();
     // Less than the engine's files take, and enough for the log.
-    volume.fill(LOW + LOW / 4);
+    volume.fill(MIN_FREE_BYTES + MIN_FREE_BYTES / 4);
     servers[0].relaunch();
     wait_for_log(&servers[0], "not enough disk space for its files").await;
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(5) {
         assert!(alarms(&url).await.is_empty());
         try_put(&url, "meanwhile", b"v".to_vec()).await.unwrap();
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     assert!(servers[0].ended().is_none(), "{}", servers[0].log());
     volume.clear();
     wait_for_log(&servers[0], "applied snapshot").await;
-    agree(&[servers[0].url(), &url]).await;
+    wait_for_equal_hashes(&[servers[0].url(), &url]).await;
 }
 
 #[tokio::test]
-async fn a_member_without_space_for_two_states_starts_with_the_newer_one() {
-    let volume = Volume::new(2 * DISK);
-    let rest = tempfile::tempdir().unwrap();
-    let mut servers = one_is_behind(&volume, rest.path()).await;
+async fn snapshot_installs_without_space_for_two_states() {
+    let volume = Volume::new(2 * DISK_BYTES);
+    let folder = tempfile::tempdir().unwrap();
+    let mut servers = start_cluster_with_lagging_member(&volume, folder.path()).await;
     let url = servers[1].url().to_owned();
     let point = "applyBeforeOpenSnapshot=panic";
     servers[0].failpoints().at_start(point);
     servers[0].relaunch();
     let began = Instant::now();
     while servers[0].ended().is_none() {
-        assert!(began.elapsed() < LIMIT, "{}", servers[0].log());
-        tokio::time::sleep(POLL).await;
+        assert!(began.elapsed() < TIMEOUT, "{}", servers[0].log());
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     assert!(servers[0].log().contains("saved a received snapshot"));
     servers[0].failpoints().at_start("");
-    volume.fill(LOW / 2);
+    volume.fill(MIN_FREE_BYTES / 2);
     servers[0].restart();
     let log = servers[0].log();
     assert!(log.contains("installing a snapshot that was received"));
-    agree(&[servers[0].url(), &url]).await;
+    wait_for_equal_hashes(&[servers[0].url(), &url]).await;
 }

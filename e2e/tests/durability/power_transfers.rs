@@ -28,23 +28,24 @@ use crate::cluster::lag::Lag;
 /// Cuts in the gate.
 const CUTS: u64 = 9;
 /// The maximum number of cuts for one transfer. The next attempt may finish.
-const IN_A_ROW: u64 = 3;
+const MAX_CUTS_IN_A_ROW: u64 = 3;
 const KEYS: usize = 40;
 /// Bytes of a value: enough for several pieces and segments.
-const VALUE: usize = 10_000;
+const VALUE_BYTES: usize = 10_000;
 /// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(5);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The name of the exported directory.
 const EXPORTED: &str = "exported";
-const SHORT: [&str; 2] = [
+const SHORT_LOG: [&str; 2] = [
     "--cairn-wal-segment-bytes=65536",
     "--snapshot-catchup-entries=10",
 ];
 
 /// Returns a third of the cuts, and the generator for their positions.
-fn begin(kind: &str) -> (u64, StdRng) {
-    let (cuts, seed) = (setting("CAIRN_CUTS", CUTS), setting("CAIRN_SEED", 1));
+fn read_settings(kind: &str) -> (u64, StdRng) {
+    let cuts = setting("CAIRN_CUTS", CUTS);
+    let seed = setting("CAIRN_SEED", 1);
     println!("{kind}: CAIRN_CUTS={cuts} CAIRN_SEED={seed}");
     (cuts.div_ceil(3), StdRng::seed_from_u64(seed))
 }
@@ -53,7 +54,7 @@ fn begin(kind: &str) -> (u64, StdRng) {
 async fn write(url: &str, rng: &mut StdRng) -> i64 {
     let mut revision = 0;
     for key in 0..KEYS {
-        let mut value = vec![0; VALUE];
+        let mut value = vec![0; VALUE_BYTES];
         rng.fill_bytes(&mut value);
         let request = PutRequest {
             key: format!("k{key}").into(),
@@ -80,7 +81,7 @@ async fn hash(url: &str, revision: i64) -> (u32, i64) {
 }
 
 /// Waits until the power is cut or the member serves. Returns whether it was cut, in which case the member is dead.
-fn cut_or_ready(power: &mut PowerFs, server: &mut Server) -> bool {
+fn wait_for_cut_or_ready(power: &mut PowerFs, server: &mut Server) -> bool {
     let began = Instant::now();
     while !power.is_cut() {
         if server.is_ready() {
@@ -96,11 +97,11 @@ fn cut_or_ready(power: &mut PowerFs, server: &mut Server) -> bool {
             server.relaunch();
         }
         assert!(
-            began.elapsed() < LIMIT,
+            began.elapsed() < TIMEOUT,
             "neither cut nor ready:\n{}",
             server.log()
         );
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
     server.kill();
     power.power_on();
@@ -138,7 +139,7 @@ fn copy_synced(from: &Path, to: &Path) {
 }
 
 /// Creates the data of a cleanly stopped member in `folder/m`, and returns its hash.
-async fn some_data(folder: &Path, rng: &mut StdRng) -> (u32, i64) {
+async fn create_member_data(folder: &Path, rng: &mut StdRng) -> (u32, i64) {
     let member = Member::new(Kind::Cairn, "m");
     let mut server = member.launch(folder, &[&member], "new");
     server.wait_ready();
@@ -153,59 +154,76 @@ async fn some_data(folder: &Path, rng: &mut StdRng) -> (u32, i64) {
 }
 
 #[tokio::test]
-async fn a_takeover_survives_power_cuts() {
-    let (cuts, mut rng) = begin("takeover");
-    let rest = tempfile::tempdir().unwrap();
-    let expected = some_data(rest.path(), &mut rng).await;
-    let of_etcd = rest.path().join("of-etcd");
-    assert!(export(&rest.path().join("m"), &of_etcd).status.success());
+async fn takeover_survives_power_cuts() {
+    let (cuts, mut rng) = read_settings("takeover");
+    let folder = tempfile::tempdir().unwrap();
+    let expected = create_member_data(folder.path(), &mut rng).await;
+    let etcd_data = folder.path().join("of-etcd");
+    assert!(
+        export(&folder.path().join("m"), &etcd_data)
+            .status
+            .success()
+    );
+
     let mut power = PowerFs::new(rng.random());
     let logs = tempfile::tempdir().unwrap();
     // `calls` is the number of file system calls of a takeover, so that cuts hit all of its parts.
-    let (mut done, mut moves, mut calls) = (0, 0, 300);
-    while done < cuts {
-        let data = power.path().join(format!("t{moves}"));
-        copy_synced(&of_etcd, &data);
-        moves += 1;
+    let mut cuts_done = 0;
+    let mut takeovers = 0;
+    let mut calls = 300;
+    while cuts_done < cuts {
+        let data = power.path().join(format!("t{takeovers}"));
+        copy_synced(&etcd_data, &data);
+        takeovers += 1;
+
         let log = logs.path().join("log");
         let before = power.calls();
         let mut server = None;
-        for _ in 0..rng.random_range(1..=IN_A_ROW) {
+        for _ in 0..rng.random_range(1..=MAX_CUTS_IN_A_ROW) {
             power.arm(Moment::Calls(rng.random_range(0..calls)));
             let server = server
                 .get_or_insert_with(|| Server::launch_single(Kind::Cairn, &data, log.clone(), &[]));
             if server.ended().is_some() {
                 server.relaunch();
             }
-            if !cut_or_ready(&mut power, server) {
+            if !wait_for_cut_or_ready(&mut power, server) {
                 calls = (power.calls() - before).max(50);
                 break;
             }
-            done += 1;
+            cuts_done += 1;
         }
+
         let mut server = server.unwrap();
         run_without_cuts(&mut power, &mut server);
-        assert_eq!(hash(server.url(), 0).await, expected, "takeover {moves}");
+        assert_eq!(
+            hash(server.url(), 0).await,
+            expected,
+            "takeover {takeovers}"
+        );
         assert!(data.join("member/snap/db.superseded").exists());
         server.kill();
         fs::remove_dir_all(&data).unwrap();
     }
-    println!("{done} power cuts in {moves} takeovers, nothing lost");
+    println!("{cuts_done} power cuts in {takeovers} takeovers, nothing lost");
 }
 
 #[tokio::test]
-async fn an_export_survives_power_cuts() {
-    let (cuts, mut rng) = begin("export");
-    let rest = tempfile::tempdir().unwrap();
-    let expected = some_data(rest.path(), &mut rng).await;
+async fn export_survives_power_cuts() {
+    let (cuts, mut rng) = read_settings("export");
+    let folder = tempfile::tempdir().unwrap();
+    let expected = create_member_data(folder.path(), &mut rng).await;
     let mut power = PowerFs::new(rng.random());
     let data = power.path().join("m");
-    copy_synced(&rest.path().join("m"), &data);
-    let (mut done, mut exports, mut whole, mut calls) = (0, 0, 0, 300);
-    while done < cuts {
+    copy_synced(&folder.path().join("m"), &data);
+
+    let mut cuts_done = 0;
+    let mut exports = 0;
+    let mut completed = 0;
+    let mut calls = 300;
+    while cuts_done < cuts {
         let output = power.path().join(EXPORTED);
         exports += 1;
-        for _ in 0..rng.random_range(1..=IN_A_ROW) {
+        for _ in 0..rng.random_range(1..=MAX_CUTS_IN_A_ROW) {
             let before = power.calls();
             let moment = match rng.random_range(0..4) {
                 // At the final rename.
@@ -220,17 +238,18 @@ async fn an_export_survives_power_cuts() {
                 break;
             }
             power.power_on();
-            done += 1;
+            cuts_done += 1;
             if output.exists() {
-                whole += 1;
+                completed += 1;
                 break;
             }
         }
+
         power.arm(Moment::Calls(u64::MAX));
         if !output.exists() {
             assert!(export(&data, &output).status.success());
         }
-        let log = rest.path().join("log");
+        let log = folder.path().join("log");
         let mut server = Server::launch_single(Kind::Cairn, &output, log, &[]);
         server.wait_ready();
         assert_eq!(hash(server.url(), 0).await, expected, "export {exports}");
@@ -239,29 +258,29 @@ async fn an_export_survives_power_cuts() {
         // Otherwise a later cut could undo the removal.
         File::open(power.path()).unwrap().sync_all().unwrap();
     }
-    println!("{done} power cuts in {exports} exports, {whole} of them whole after a cut");
+    println!("{cuts_done} power cuts in {exports} exports, {completed} of them whole after a cut");
 }
 
 #[tokio::test]
-async fn an_install_survives_power_cuts() {
-    let (cuts, mut rng) = begin("install");
+async fn snapshot_install_survives_power_cuts() {
+    let (cuts, mut rng) = read_settings("install");
     let files = r#""form":"EngineFiles""#;
-    install(Kind::Cairn, files, cuts.div_ceil(2), &mut rng).await;
+    cut_during_installs(Kind::Cairn, files, cuts.div_ceil(2), &mut rng).await;
     // The first release sends a database.
     let before = previous::oldest();
     if before.program("cairn").is_some() {
         let database = r#""form":"Database""#;
-        install(Kind::CairnBefore(before), database, cuts / 2, &mut rng).await;
+        cut_during_installs(Kind::CairnBefore(before), database, cuts / 2, &mut rng).await;
     }
 }
 
-/// Cuts the power of a member while it installs a snapshot from `others`. `form` is the snapshot format that its log
+/// Cuts the power of a member while it installs a snapshot from `others`. `format` is the snapshot format that its log
 /// must name.
-async fn install(others: Kind, form: &str, cuts: u64, rng: &mut StdRng) {
-    let rest = tempfile::tempdir().unwrap();
+async fn cut_during_installs(others: Kind, format: &str, cuts: u64, rng: &mut StdRng) {
+    let folder = tempfile::tempdir().unwrap();
     let mut power = PowerFs::new(rng.random());
     let member = |kind, name| {
-        let flags = SHORT.map(str::to_owned).to_vec();
+        let flags = SHORT_LOG.map(str::to_owned).to_vec();
         Member::new(kind, name).with_flags(flags)
     };
     let members = [
@@ -270,15 +289,18 @@ async fn install(others: Kind, form: &str, cuts: u64, rng: &mut StdRng) {
         member(Kind::Cairn, "c").with_data_on(power.path()),
     ];
     let all: Vec<&Member> = members.iter().collect();
-    let launch = |at: usize| members[at].launch(rest.path(), &all, "new");
+    let launch = |index: usize| members[index].launch(folder.path(), &all, "new");
     let mut others = [launch(0), launch(1)];
     let mut behind = launch(2);
     others.iter_mut().for_each(Server::wait_ready);
     behind.wait_ready();
-    let (mut done, mut came, mut installs) = (0, 0, 0);
+
+    let mut cuts_done = 0;
+    let mut received = 0;
+    let mut installs = 0;
     // Each start of a process begins a new log file.
     let count = |server: &Server, line: &str| server.log().matches(line).count();
-    while done < cuts {
+    while cuts_done < cuts {
         // Acknowledged entries are durable on its disk. It receives the rest again.
         power.cut();
         behind.kill();
@@ -287,12 +309,13 @@ async fn install(others: Kind, form: &str, cuts: u64, rng: &mut StdRng) {
         let mut revision = write(others[0].url(), rng).await;
         let began = Instant::now();
         while !lag.needs_snapshot(&others) {
-            assert!(began.elapsed() < LIMIT, "the log is not shortened");
+            assert!(began.elapsed() < TIMEOUT, "the log is not shortened");
             revision = write(others[0].url(), rng).await;
             // Earlier releases delete only eight segments a second. The writes slow down, or they would never catch up.
-            tokio::time::sleep(10 * POLL + began.elapsed() / 4).await;
+            tokio::time::sleep(10 * POLL_INTERVAL + began.elapsed() / 4).await;
         }
-        for _ in 0..rng.random_range(1..=IN_A_ROW) {
+
+        for _ in 0..rng.random_range(1..=MAX_CUTS_IN_A_ROW) {
             // The start, the body, the log, the import, the switch.
             let moment = match rng.random_range(0..5) {
                 0 => Moment::Name(".snap.db", rng.random_range(0..30)),
@@ -303,22 +326,23 @@ async fn install(others: Kind, form: &str, cuts: u64, rng: &mut StdRng) {
             };
             power.arm(moment);
             behind.relaunch();
-            if !cut_or_ready(&mut power, &mut behind) {
+            if !wait_for_cut_or_ready(&mut power, &mut behind) {
                 break;
             }
-            done += 1;
-            came += count(&behind, form);
+            cuts_done += 1;
+            received += count(&behind, format);
         }
+
         run_without_cuts(&mut power, &mut behind);
         let expected = hash(others[0].url(), revision).await;
         assert_eq!(
             hash(behind.url(), revision).await,
             expected,
-            "after {done} cuts"
+            "after {cuts_done} cuts"
         );
-        came += count(&behind, form);
+        received += count(&behind, format);
         installs += count(&behind, "applied snapshot");
     }
-    println!("{done} power cuts, {came} snapshots came, {installs} of them without a cut");
-    assert!(came > 0, "all came by the log");
+    println!("{cuts_done} power cuts, {received} snapshots came, {installs} of them without a cut");
+    assert!(received > 0, "all came by the log");
 }

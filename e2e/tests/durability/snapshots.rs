@@ -23,7 +23,7 @@ use serde_json::Value;
 use crate::cluster::lag::Lag;
 
 /// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 fn etcdctl(server: &Server) -> Etcdctl {
     Etcdctl::new(&tool("etcdctl"), server.url())
@@ -48,13 +48,17 @@ pub(crate) fn text(path: &Path) -> &str {
 }
 
 /// Some of everything that a store holds.
-pub(crate) fn work(server: &Server, round: usize) {
+pub(crate) fn write_workload(server: &Server, round: usize) {
     let etcdctl = etcdctl(server);
-    let lease = ok(etcdctl.run(&["lease", "grant", "6000"]));
-    let lease = lease.split_whitespace().nth(1).unwrap().to_owned();
+    let lease = ok(etcdctl.run(&["lease", "grant", "6000"]))
+        .split_whitespace()
+        .nth(1)
+        .unwrap()
+        .to_owned();
     let lease = format!("--lease={lease}");
     for n in 0..40 {
-        let (key, value) = (format!("k/{:02}", n % 25), format!("{round}/{n}"));
+        let key = format!("k/{:02}", n % 25);
+        let value = format!("{round}/{n}");
         ok(etcdctl.run(&["put", &key, &value]));
     }
     // This value spans several database pages, and is too long to be stored inline with its key.
@@ -88,13 +92,16 @@ pub(crate) struct State {
 pub(crate) fn state(server: &Server) -> State {
     let etcdctl = etcdctl(server);
     let hash = json(&ok(etcdctl.run(&["endpoint", "hashkv", "-w", "json"])))[0]["HashKV"].clone();
-    let of = |more: &[&str]| {
+    let get_all = |more: &[&str]| {
         let get = ["get", "", "--prefix", "-w", "json"];
         json(&ok(etcdctl.run(&[&get[..], more].concat())))["kvs"].clone()
     };
     let old = format!("--rev={}", revision(server) - 5);
-    let leases = ok(etcdctl.run(&["lease", "list"]));
-    let mut leases: Vec<String> = leases.lines().skip(1).map(str::to_owned).collect();
+    let mut leases: Vec<String> = ok(etcdctl.run(&["lease", "list"]))
+        .lines()
+        .skip(1)
+        .map(str::to_owned)
+        .collect();
     leases.sort();
     State {
         hash: serde_json::json!([
@@ -102,21 +109,21 @@ pub(crate) fn state(server: &Server) -> State {
             hash["compact_revision"],
             hash["hash_revision"]
         ]),
-        keys: of(&[]),
-        old_keys: of(&[&old]),
+        keys: get_all(&[]),
+        old_keys: get_all(&[&old]),
         leases,
     }
 }
 
 #[test]
-fn a_snapshot_is_a_file_that_etcds_tools_take() {
+fn snapshot_works_with_etcd_tools() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
-    work(&server, 1);
-    work(&server, 2);
+    write_workload(&server, 1);
+    write_workload(&server, 2);
     let file = folder.path().join("backup.db");
     ok(etcdctl(&server).run(&["snapshot", "save", text(&file)]));
-    let state_then = state(&server);
+    let saved_state = state(&server);
 
     let info = json(&etcdutl(&["snapshot", "status", text(&file), "-w", "json"]));
     assert_eq!(info["revision"].as_i64(), Some(revision(&server)));
@@ -125,31 +132,32 @@ fn a_snapshot_is_a_file_that_etcds_tools_take() {
     let copy = folder.path().join("copy.db");
     std::fs::copy(&file, &copy).unwrap();
     let hash = json(&etcdutl(&["hashkv", text(&copy), "-w", "json"]));
-    assert_eq!(hash["hash"], state_then.hash[0]);
+    assert_eq!(hash["hash"], saved_state.hash[0]);
 
     // Both servers start on the data directory that etcd's tool restores.
     for kind in [Kind::Etcd, Kind::Cairn] {
-        let inner = folder.path().join(format!("{kind:?}"));
-        std::fs::create_dir(&inner).unwrap();
-        restore(&file, &inner.join("data"), &[]);
-        let mut restored = Server::start(kind, &inner, &[]);
-        assert_eq!(state(&restored), state_then, "{kind:?}");
-        work(&restored, 3);
+        let member_folder = folder.path().join(format!("{kind:?}"));
+        std::fs::create_dir(&member_folder).unwrap();
+        restore(&file, &member_folder.join("data"), &[]);
+        let mut restored = Server::start(kind, &member_folder, &[]);
+        assert_eq!(state(&restored), saved_state, "{kind:?}");
+        write_workload(&restored, 3);
         let later = state(&restored);
         restored.kill();
         restored.restart();
         assert_eq!(state(&restored), later, "{kind:?}");
     }
+
     // With a revision bump.
     for kind in [Kind::Etcd, Kind::Cairn] {
-        let inner = folder.path().join(format!("{kind:?}-bumped"));
-        std::fs::create_dir(&inner).unwrap();
+        let member_folder = folder.path().join(format!("{kind:?}-bumped"));
+        std::fs::create_dir(&member_folder).unwrap();
         let bump = ["--bump-revision=1000000", "--mark-compacted"];
-        restore(&file, &inner.join("data"), &bump);
-        let bumped = Server::start(kind, &inner, &[]);
-        let was = info["revision"].as_i64().unwrap();
-        assert_eq!(revision(&bumped), was + 1_000_000, "{kind:?}");
-        let old = format!("--rev={was}");
+        restore(&file, &member_folder.join("data"), &bump);
+        let bumped = Server::start(kind, &member_folder, &[]);
+        let saved_revision = info["revision"].as_i64().unwrap();
+        assert_eq!(revision(&bumped), saved_revision + 1_000_000, "{kind:?}");
+        let old = format!("--rev={saved_revision}");
         let refused = etcdctl(&bumped).run(&["get", "k/01", &old]);
         assert!(refused.errors.contains("has been compacted"), "{refused:?}");
         let value = ok(etcdctl(&bumped).run(&["get", "k/01", "--print-value-only"]));
@@ -172,17 +180,17 @@ fn restore(file: &Path, data: &Path, more: &[&str]) {
 }
 
 #[test]
-fn a_data_directory_moves_from_etcd_to_cairn_and_back_and_forth() {
-    moves_back_and_forth(Kind::Etcd);
+fn data_directory_moves_between_etcd_and_cairn() {
+    migrate_back_and_forth(Kind::Etcd);
 }
 
 /// The data then moves on to the newer etcd, as after an upgrade.
 #[test]
-fn a_data_directory_moves_from_the_etcd_before_to_cairn_and_on() {
-    moves_back_and_forth(Kind::Etcd36);
+fn data_directory_moves_from_etcd36_through_cairn() {
+    migrate_back_and_forth(Kind::Etcd36);
 }
 
-fn moves_back_and_forth(from: Kind) {
+fn migrate_back_and_forth(from: Kind) {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| {
         let path = folder.path().join(name);
@@ -191,23 +199,23 @@ fn moves_back_and_forth(from: Kind) {
     };
     // An etcd member with snapshots and a truncated log.
     let first = path("first");
-    let mut etcd = Server::start(from, &first, &FEW);
-    work(&etcd, 1);
-    work(&etcd, 2);
+    let mut etcd = Server::start(from, &first, &ETCD_SHORT_LOG);
+    write_workload(&etcd, 1);
+    write_workload(&etcd, 2);
     ok(etcdctl(&etcd).run(&["alarm", "list"]));
-    let mut known = state(&etcd);
+    let mut expected = state(&etcd);
     etcd.kill();
 
     // Cairn takes the data over in place, and keeps it.
     let mut cairn = Server::start(Kind::Cairn, &first, &[]);
-    assert_eq!(state(&cairn), known);
-    work(&cairn, 3);
-    known = state(&cairn);
+    assert_eq!(state(&cairn), expected);
+    write_workload(&cairn, 3);
+    expected = state(&cairn);
     cairn.kill();
     cairn.restart();
-    assert_eq!(state(&cairn), known);
-    work(&cairn, 4);
-    known = state(&cairn);
+    assert_eq!(state(&cairn), expected);
+    write_workload(&cairn, 4);
+    expected = state(&cairn);
 
     // No other process may use the directory while the server runs.
     let data = first.join("data");
@@ -222,79 +230,92 @@ fn moves_back_and_forth(from: Kind) {
     let stderr = String::from_utf8_lossy(&again.stderr);
     assert!(stderr.contains("is there already"), "{stderr}");
 
-    let mut etcd = Server::start(Kind::Etcd, &second, &FEW);
-    assert_eq!(state(&etcd), known);
-    work(&etcd, 5);
-    known = state(&etcd);
+    let mut etcd = Server::start(Kind::Etcd, &second, &ETCD_SHORT_LOG);
+    assert_eq!(state(&etcd), expected);
+    write_workload(&etcd, 5);
+    expected = state(&etcd);
     etcd.stop();
     let cairn = Server::start(Kind::Cairn, &second, &[]);
-    assert_eq!(state(&cairn), known);
+    assert_eq!(state(&cairn), expected);
     // The export did not change its source.
     let first = Server::start(Kind::Cairn, &first, &[]);
     assert!(revision(&first) < revision(&cairn));
 }
 
 /// With these flags etcd takes snapshots early, and restarts from them.
-const FEW: [&str; 2] = ["--snapshot-count=50", "--snapshot-catchup-entries=5"];
+const ETCD_SHORT_LOG: [&str; 2] = ["--snapshot-count=50", "--snapshot-catchup-entries=5"];
 /// Small segments, so that the log is truncated continuously.
-const SHORT: [&str; 2] = [
+const SHORT_LOG: [&str; 2] = [
     "--cairn-wal-segment-bytes=65536",
     "--snapshot-catchup-entries=10",
 ];
 
-fn until(what: &str, holds: impl FnMut() -> bool) {
-    until_or(what, holds, String::new);
+fn wait_until(what: &str, holds: impl FnMut() -> bool) {
+    wait_until_or_explain(what, holds, String::new);
 }
 
-fn until_or(what: &str, mut holds: impl FnMut() -> bool, explain: impl Fn() -> String) {
+fn wait_until_or_explain(
+    what: &str,
+    mut holds: impl FnMut() -> bool,
+    explain: impl Fn() -> String,
+) {
     let began = Instant::now();
     while !holds() {
-        assert!(began.elapsed() < LIMIT, "{what} in time\n{}", explain());
+        assert!(
+            began.elapsed() < TIMEOUT,
+            "timed out waiting for {what}\n{}",
+            explain()
+        );
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
 /// The last log lines of all members.
-fn ends(servers: &[Server]) -> String {
-    let end = |server: &Server| -> String {
+fn log_tails(servers: &[Server]) -> String {
+    let tail = |server: &Server| -> String {
         let log = server.log();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(30)..].join("\n")
     };
-    servers.iter().map(end).collect::<Vec<_>>().join("\n\n")
+    servers.iter().map(tail).collect::<Vec<_>>().join("\n\n")
 }
 
 fn wal_bytes(data: &Path) -> u64 {
-    let files = std::fs::read_dir(data.join("member/wal")).unwrap();
-    let files = files.map(|file| file.unwrap());
-    let logs = files.filter(|file| file.file_name().to_string_lossy().ends_with(".wal"));
-    logs.map(|file| file.metadata().unwrap().len()).sum()
+    let files = std::fs::read_dir(data.join("member/wal"))
+        .unwrap()
+        .map(|file| file.unwrap());
+    files
+        .filter(|file| file.file_name().to_string_lossy().ends_with(".wal"))
+        .map(|file| file.metadata().unwrap().len())
+        .sum()
 }
 
 #[test]
-fn a_log_stays_short_and_the_data_whole() {
+fn log_truncation_keeps_data() {
     let folder = tempfile::tempdir().unwrap();
-    let mut server = Server::start(Kind::Cairn, folder.path(), &SHORT);
+    let mut server = Server::start(Kind::Cairn, folder.path(), &SHORT_LOG);
     let value = "v".repeat(8000);
     for n in 0..400 {
         ok(etcdctl(&server).run_with(&["put", &format!("k{}", n % 50)], &value));
     }
+
     let data = folder.path().join("data");
     // Several megabytes were written to the log.
-    until("a short log", || wal_bytes(&data) < 400_000);
+    wait_until("a short log", || wal_bytes(&data) < 400_000);
     for _ in 0..3 {
-        let known = state(&server);
+        let expected = state(&server);
         server.kill();
         server.restart();
-        assert_eq!(state(&server), known);
+        assert_eq!(state(&server), expected);
         ok(etcdctl(&server).run_with(&["put", "k1"], &value));
     }
+
     // The engine cannot be rebuilt from a truncated log.
     server.stop();
     let engine = data.join("member/engine");
     std::fs::rename(&engine, folder.path().join("aside")).unwrap();
     server.relaunch();
-    until("an end", || server.ended().is_some());
+    wait_until("an end", || server.ended().is_some());
     let log = server.log();
     assert!(
         log.contains("parts of this member's data are missing"),
@@ -306,20 +327,21 @@ fn a_log_stays_short_and_the_data_whole() {
 }
 
 #[test]
-fn a_member_that_fell_behind_catches_up_by_a_snapshot() {
+fn lagging_member_catches_up_by_snapshot() {
     let folder = tempfile::tempdir().unwrap();
-    let flags = || SHORT.iter().map(|&flag| flag.to_owned()).collect();
+    let flags = || SHORT_LOG.iter().map(|&flag| flag.to_owned()).collect();
     let members: Vec<Member> = ["a", "b", "c"]
         .iter()
         .map(|name| Member::new(Kind::Cairn, name).with_flags(flags()))
         .collect();
     let mut servers = Server::found(folder.path(), &members);
-    work(&servers[0], 1);
+    write_workload(&servers[0], 1);
+
     let value = "v".repeat(8000);
     for (round, behind) in [2, 0].into_iter().enumerate() {
         servers[behind].kill();
         let other = (behind + 1) % 3;
-        until("a leader", || {
+        wait_until("a leader", || {
             let put = etcdctl(&servers[other]).run(&["put", "alive", "1"]);
             put.code == 0
         });
@@ -327,29 +349,31 @@ fn a_member_that_fell_behind_catches_up_by_a_snapshot() {
             let key = format!("r{round}/{}", n % 40);
             ok(etcdctl(&servers[other]).run_with(&["put", &key], &value));
         }
-        work(&servers[other], round + 2);
+        write_workload(&servers[other], round + 2);
         if round == 0 {
             for (server, name) in servers.iter().zip(["a", "b", "c"]) {
                 let log = folder.path().join(name);
                 let is_up = server.url() != servers[behind].url();
-                until("a short log", || !is_up || wal_bytes(&log) < 600_000);
+                wait_until("a short log", || !is_up || wal_bytes(&log) < 600_000);
             }
         }
+
         servers[behind].restart();
         if round == 0 {
             // Later rounds may catch up from entries that are retained for a while after a snapshot was sent.
-            until_or(
+            wait_until_or_explain(
                 "the snapshot's arrival",
                 || servers[behind].log().contains("applied snapshot"),
-                || ends(&servers),
+                || log_tails(&servers),
             );
         }
         let last = revision(&servers[other]);
-        until("the same revision", || revision(&servers[behind]) >= last);
+        wait_until("the same revision", || revision(&servers[behind]) >= last);
         let states: Vec<State> = servers.iter().map(state).collect();
         assert_eq!(states[0], states[1], "round {round}");
         assert_eq!(states[0], states[2], "round {round}");
     }
+
     // The received state is durable.
     for server in &mut servers {
         server.kill();
@@ -360,60 +384,62 @@ fn a_member_that_fell_behind_catches_up_by_a_snapshot() {
     for server in &mut servers {
         server.wait_ready();
     }
-    until("a leader", || {
+    wait_until("a leader", || {
         etcdctl(&servers[0]).run(&["put", "alive", "2"]).code == 0
     });
     let last = revision(&servers[0]);
     for server in &servers[1..] {
-        until("the same revision", || revision(server) >= last);
+        wait_until("the same revision", || revision(server) >= last);
         assert_eq!(state(server), state(&servers[0]));
     }
 }
 
 /// Runs a start that fails after the takeover is complete.
-fn refuse_takeover(folder: &Path) {
+fn fail_start_after_takeover(folder: &Path) {
     let flag = "--auth-token=jwt,pub-key=/none,priv-key=/none,sign-method=RS256";
     let log = folder.join("refused.log");
     let mut refused = Server::launch_single(Kind::Cairn, &folder.join("data"), log, &[flag]);
-    until("an end", || refused.ended().is_some());
+    wait_until("an end", || refused.ended().is_some());
     let log = refused.log();
     assert!(log.contains("taking over a database of etcd"), "{log}");
     assert!(log.contains("--auth-token=jwt cannot be used"), "{log}");
 }
 
 #[test]
-fn etcd_goes_on_where_a_takeover_was_refused() {
+fn etcd_continues_after_failed_takeover() {
     let folder = tempfile::tempdir().unwrap();
-    let mut etcd = Server::start(Kind::Etcd, folder.path(), &FEW);
-    work(&etcd, 1);
-    let known = state(&etcd);
+    let mut etcd = Server::start(Kind::Etcd, folder.path(), &ETCD_SHORT_LOG);
+    write_workload(&etcd, 1);
+    let expected = state(&etcd);
     etcd.kill();
-    refuse_takeover(folder.path());
+    fail_start_after_takeover(folder.path());
     etcd.restart();
-    assert_eq!(state(&etcd), known);
-    work(&etcd, 2);
-    let known = state(&etcd);
+    assert_eq!(state(&etcd), expected);
+    write_workload(&etcd, 2);
+    let expected = state(&etcd);
     etcd.kill();
     let cairn = Server::start(Kind::Cairn, folder.path(), &[]);
-    assert_eq!(state(&cairn), known);
+    assert_eq!(state(&cairn), expected);
     let snap = folder.path().join("data/member/snap");
     assert!(!snap.join("db").exists() && snap.join("db.superseded").exists());
 }
 
 /// etcd applies committed entries while it writes them to its log, so a crash can leave its database ahead.
 #[test]
-fn a_database_that_is_ahead_of_its_log_is_taken_over() {
+fn database_ahead_of_log_is_taken_over() {
     let folder = tempfile::tempdir().unwrap();
-    let (first, second) = (folder.path().join("first"), folder.path().join("second"));
+    let first = folder.path().join("first");
+    let second = folder.path().join("second");
     fs::create_dir(&first).unwrap();
     let mut etcd = Server::start(Kind::Etcd, &first, &[]);
-    work(&etcd, 1);
+    write_workload(&etcd, 1);
     etcd.kill();
-    let (log, earlier) = (first.join("data/member/wal"), folder.path().join("wal"));
+    let log = first.join("data/member/wal");
+    let earlier = folder.path().join("wal");
     copy(&log, &earlier);
     etcd.restart();
-    work(&etcd, 2);
-    let known = state(&etcd);
+    write_workload(&etcd, 2);
+    let expected = state(&etcd);
     // It writes to its database every 100 ms.
     std::thread::sleep(Duration::from_secs(1));
     etcd.kill();
@@ -423,36 +449,37 @@ fn a_database_that_is_ahead_of_its_log_is_taken_over() {
 
     let mut cairn = Server::start(Kind::Cairn, &second, &[]);
     assert!(cairn.log().contains("restarting the log after"));
-    assert_eq!(state(&cairn), known);
-    work(&cairn, 3);
+    assert_eq!(state(&cairn), expected);
+    write_workload(&cairn, 3);
     let later = state(&cairn);
     cairn.kill();
     cairn.restart();
     assert_eq!(state(&cairn), later);
 
     // In this case too, etcd can continue after a failed start of Cairn.
-    refuse_takeover(&first);
+    fail_start_after_takeover(&first);
     etcd.restart();
-    assert_eq!(state(&etcd), known);
-    work(&etcd, 3);
+    assert_eq!(state(&etcd), expected);
+    write_workload(&etcd, 3);
 }
 
 #[test]
-fn a_directory_is_taken_over_again_and_again() {
+fn repeated_takeovers_keep_superseded_data() {
     let folder = tempfile::tempdir().unwrap();
     let first = folder.path().join("first");
     fs::create_dir(&first).unwrap();
     let mut etcd = Server::start(Kind::Etcd, &first, &[]);
-    work(&etcd, 0);
+    write_workload(&etcd, 0);
     for round in 1..=3 {
-        let known = state(&etcd);
+        let expected = state(&etcd);
         etcd.kill();
         let mut cairn = Server::start(Kind::Cairn, &first, &[]);
-        assert_eq!(state(&cairn), known, "round {round}");
+        assert_eq!(state(&cairn), expected, "round {round}");
         if round == 3 {
             break;
         }
-        work(&cairn, round);
+
+        write_workload(&cairn, round);
         assert!(cairn.stop().success());
         // An etcd continues on an export, which then moves back to the same path.
         let other = folder.path().join(round.to_string());
@@ -460,16 +487,18 @@ fn a_directory_is_taken_over_again_and_again() {
         let exported = export(&first.join("data"), &other.join("data"));
         assert!(exported.status.success(), "{exported:?}");
         etcd = Server::start(Kind::Etcd, &other, &[]);
-        work(&etcd, round);
-        let known = state(&etcd);
+        write_workload(&etcd, round);
+        let expected = state(&etcd);
         etcd.kill();
-        let (from, to) = (other.join("data/member"), first.join("data/member"));
+        let from = other.join("data/member");
+        let to = first.join("data/member");
         fs::remove_dir_all(to.join("wal")).unwrap();
         copy(&from.join("wal"), &to.join("wal"));
         fs::copy(from.join("snap/db"), to.join("snap/db")).unwrap();
         etcd.restart();
-        assert_eq!(state(&etcd), known);
+        assert_eq!(state(&etcd), expected);
     }
+
     let member = first.join("data/member");
     for kept in [
         "snap/db.superseded",
@@ -483,10 +512,10 @@ fn a_directory_is_taken_over_again_and_again() {
 }
 
 #[test]
-fn an_export_removes_nothing_of_others() {
+fn export_keeps_unrelated_files() {
     let folder = tempfile::tempdir().unwrap();
     let mut server = Server::start(Kind::Cairn, folder.path(), &[]);
-    work(&server, 1);
+    write_workload(&server, 1);
     assert!(server.stop().success());
     let data = folder.path().join("data");
     let path = |name: &str| folder.path().join(name);
@@ -509,9 +538,9 @@ fn an_export_removes_nothing_of_others() {
 }
 
 /// Three members. The last one supports failpoints.
-fn three(folder: &Path) -> (Vec<Member>, Vec<Server>) {
+fn start_cluster(folder: &Path) -> (Vec<Member>, Vec<Server>) {
     let members = ["a", "b", "c"].map(|name| {
-        let flags = SHORT.iter().map(|&flag| flag.to_owned()).collect();
+        let flags = SHORT_LOG.iter().map(|&flag| flag.to_owned()).collect();
         let member = Member::new(Kind::Cairn, name).with_flags(flags);
         match name {
             "c" => member.with_failpoints(""),
@@ -525,21 +554,21 @@ fn three(folder: &Path) -> (Vec<Member>, Vec<Server>) {
 /// After a failed sync it is unknown which data was lost. So the member exits, and receives the snapshot again after
 /// its restart.
 #[test]
-fn a_received_snapshot_that_cannot_be_synced_ends_the_member() {
+fn failed_snapshot_sync_stops_member() {
     let folder = tempfile::tempdir().unwrap();
-    let (_, mut servers) = three(folder.path());
-    work(&servers[0], 1);
+    let (_, mut servers) = start_cluster(folder.path());
+    write_workload(&servers[0], 1);
     servers[2].kill();
     let lag = Lag::begin(&servers[0]);
     let value = "v".repeat(8000);
-    until("short logs", || {
+    wait_until("short logs", || {
         let put = etcdctl(&servers[0]).run_with(&["put", "k"], &value);
         put.code == 0 && lag.needs_snapshot(&servers[..2])
     });
     let terms = "snapDBDirSyncError=return(\"no\")";
     servers[2].failpoints().at_start(terms);
     servers[2].relaunch();
-    until("an end", || servers[2].ended().is_some());
+    wait_until("an end", || servers[2].ended().is_some());
     let log = servers[2].log();
     assert!(
         log.contains("could not sync a received snapshot: no"),
@@ -548,7 +577,7 @@ fn a_received_snapshot_that_cannot_be_synced_ends_the_member() {
     servers[2].failpoints().at_start("");
     servers[2].restart();
     let last = revision(&servers[0]);
-    until("the same revision", || revision(&servers[2]) >= last);
+    wait_until("the same revision", || revision(&servers[2]) >= last);
     assert_eq!(state(&servers[2]), state(&servers[0]));
 }
 
@@ -568,32 +597,39 @@ fn send_snapshot(to: &Member, cluster: u64, message: &Message, database: &[u8]) 
     )
     .unwrap();
     stream.write_all(&body).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
 }
 
 /// A snapshot replaces first the log and then the state. A member that found it invalid only then would have nothing to
 /// start from.
 #[test]
-fn a_snapshot_that_cannot_be_installed_changes_nothing() {
-    const SUM: usize = 32;
-    const PAGE: usize = 4096;
+fn invalid_snapshot_changes_nothing() {
+    const CHECKSUM_BYTES: usize = 32;
+    const PAGE_BYTES: usize = 4096;
     let folder = tempfile::tempdir().unwrap();
-    let (members, mut servers) = three(folder.path());
-    work(&servers[0], 1);
+    let (members, mut servers) = start_cluster(folder.path());
+    write_workload(&servers[0], 1);
     let file = folder.path().join("backup.db");
     ok(etcdctl(&servers[0]).run(&["snapshot", "save", text(&file)]));
     let mut database = fs::read(&file).unwrap();
-    database.truncate(database.len() - SUM);
+    database.truncate(database.len() - CHECKSUM_BYTES);
 
-    let found: Vec<Value> = servers.iter().map(|one| etcdctl(one).status(&[])).collect();
+    let statuses: Vec<Value> = servers
+        .iter()
+        .map(|member| etcdctl(member).status(&[]))
+        .collect();
     let number = |value: &Value| value.as_u64().unwrap();
-    let ids = found.iter().map(|one| number(&one["header"]["member_id"]));
-    let ids: Vec<u64> = ids.collect();
-    let (leader, term) = (number(&found[0]["leader"]), number(&found[0]["raftTerm"]));
+    let ids: Vec<u64> = statuses
+        .iter()
+        .map(|member| number(&member["header"]["member_id"]))
+        .collect();
+    let leader = number(&statuses[0]["leader"]);
+    let term = number(&statuses[0]["raftTerm"]);
     let follower = ids.iter().position(|id| *id != leader).unwrap();
-    let index = number(&found[0]["raftIndex"]) + 1000;
+    let index = number(&statuses[0]["raftIndex"]) + 1000;
+
     let message = Message {
         r#type: Some(MessageType::MsgSnap as i32),
         to: Some(ids[follower]),
@@ -613,26 +649,28 @@ fn a_snapshot_that_cannot_be_installed_changes_nothing() {
         }),
         ..Message::default()
     };
+
     let mut damaged = database.clone();
-    for page in damaged.chunks_mut(PAGE).skip(2) {
+    for page in damaged.chunks_mut(PAGE_BYTES).skip(2) {
         // A page begins with its number.
         page[0] ^= 0x40;
     }
-    let cluster = number(&found[0]["header"]["cluster_id"]);
+    let cluster = number(&statuses[0]["header"]["cluster_id"]);
     let expected_text = format!("but should end with {index}");
-    for (database, says) in [
+    for (database, reason) in [
         (&damaged, "calls itself page"),
         (&database, expected_text.as_str()),
     ] {
-        let answer = send_snapshot(&members[follower], cluster, &message, database);
-        assert!(answer.starts_with("HTTP/1.1 500 "), "{answer}");
-        assert!(answer.contains(says), "{answer}");
+        let response = send_snapshot(&members[follower], cluster, &message, database);
+        assert!(response.starts_with("HTTP/1.1 500 "), "{response}");
+        assert!(response.contains(reason), "{response}");
     }
-    work(&servers[follower], 2);
+
+    write_workload(&servers[follower], 2);
     servers[follower].kill();
     servers[follower].restart();
     let last = revision(&servers[(follower + 1) % 3]);
-    until("the same revision", || revision(&servers[follower]) >= last);
+    wait_until("the same revision", || revision(&servers[follower]) >= last);
     assert_eq!(state(&servers[0]), state(&servers[1]));
     assert_eq!(state(&servers[0]), state(&servers[2]));
 }

@@ -21,12 +21,12 @@ fn waltool(arguments: &[&str]) -> Output {
         .unwrap()
 }
 
-fn ran(output: &Output) {
+fn assert_success(output: &Output) {
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{error}");
 }
 
-fn read_by_etcd(dir: &Path, start: SnapshotMark) -> Result<Value, String> {
+fn read_with_etcd(dir: &Path, start: SnapshotMark) -> Result<Value, String> {
     let SnapshotMark { index, term } = start;
     let [index, term] = [index, term].map(|n| n.to_string());
     let output = waltool(&["read", dir.to_str().unwrap(), &index, &term]);
@@ -39,16 +39,17 @@ fn read_by_etcd(dir: &Path, start: SnapshotMark) -> Result<Value, String> {
 
 const BEGINNING: SnapshotMark = SnapshotMark { index: 0, term: 0 };
 
-/// Reads the log for an applied index of `at_most`, also in the output format of `waltool`.
-fn read_by_us(dir: &Path, at_most: u64) -> (Recovered, Value) {
-    let (wal, recovered) = open(dir, at_most);
-    let (from, to) = (recovered.start.mark.index + 1, wal.last_index() + 1);
+/// Reads the log for an applied index of `applied_index`, also in the output format of `waltool`.
+fn read_with_cairn(dir: &Path, applied_index: u64) -> (Recovered, Value) {
+    let (wal, recovered) = open(dir, applied_index);
+    let from = recovered.start.mark.index + 1;
+    let to = wal.last_index() + 1;
     let entries = wal.reader().read(from, to, usize::MAX).unwrap();
     // Recovery returns the newest of these entries.
     assert!(entries.ends_with(&recovered.entries));
     assert_eq!(wal.metadata(), recovered.metadata);
     drop(wal);
-    let owner = unlocked(|| Wal::metadata_of(&OsVfs::new(), dir)).unwrap();
+    let owner = retry_while_locked(|| Wal::metadata_of(&OsVfs::new(), dir)).unwrap();
     assert_eq!(owner, recovered.metadata);
     let entry = |entry: &Entry| {
         let data = entry.data.clone().unwrap_or_default();
@@ -68,10 +69,10 @@ fn read_by_us(dir: &Path, at_most: u64) -> (Recovered, Value) {
     (recovered, all)
 }
 
-/// Asserts that both sides read the same, from the snapshot that we choose for an applied index of `at_most`.
-fn both_read(dir: &Path, at_most: u64) -> Recovered {
-    let (recovered, ours) = read_by_us(dir, at_most);
-    assert_eq!(read_by_etcd(dir, recovered.start.mark).unwrap(), ours);
+/// Asserts that both sides read the same, from the snapshot that we choose for an applied index of `applied_index`.
+fn both_read(dir: &Path, applied_index: u64) -> Recovered {
+    let (recovered, ours) = read_with_cairn(dir, applied_index);
+    assert_eq!(read_with_etcd(dir, recovered.start.mark).unwrap(), ours);
     recovered
 }
 
@@ -80,17 +81,17 @@ const OPTIONS: Options = Options {
     prepare_ahead: true,
 };
 
-fn open(dir: &Path, at_most: u64) -> (Wal<OsVfs>, Recovered) {
-    try_open(dir, at_most).unwrap()
+fn open(dir: &Path, applied_index: u64) -> (Wal<OsVfs>, Recovered) {
+    try_open(dir, applied_index).unwrap()
 }
 
-fn try_open(dir: &Path, at_most: u64) -> Result<(Wal<OsVfs>, Recovered), wal::Error> {
-    unlocked(|| Wal::open(Arc::new(OsVfs::new()), dir, at_most, OPTIONS))
+fn try_open(dir: &Path, applied_index: u64) -> Result<(Wal<OsVfs>, Recovered), wal::Error> {
+    retry_while_locked(|| Wal::open(Arc::new(OsVfs::new()), dir, applied_index, OPTIONS))
 }
 
 /// Retries while a file is locked. Other tests in this process start programs, which hold our open files between fork
 /// and exec, even those that we close meanwhile.
-fn unlocked<T>(call: impl Fn() -> Result<T, wal::Error>) -> Result<T, wal::Error> {
+fn retry_while_locked<T>(call: impl Fn() -> Result<T, wal::Error>) -> Result<T, wal::Error> {
     let began = Instant::now();
     loop {
         match call() {
@@ -123,10 +124,9 @@ fn append(wal: &mut Wal<OsVfs>, indexes: std::ops::RangeInclusive<u64>, term: u6
 }
 
 fn segments(dir: &Path) -> usize {
-    let names = fs::read_dir(dir)
+    fs::read_dir(dir)
         .unwrap()
-        .map(|entry| entry.unwrap().path());
-    names
+        .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|ext| ext == "wal"))
         .count()
 }
@@ -153,7 +153,7 @@ fn mark(index: u64, term: u64) -> SnapshotMark {
 }
 
 #[test]
-fn etcd_reads_what_we_write() {
+fn etcd_reads_our_log() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
     let mut wal = create(&dir);
@@ -176,7 +176,7 @@ fn etcd_reads_what_we_write() {
 /// The log is truncated repeatedly between restarts, and reset twice: at a snapshot beyond its end, and at one that
 /// replaces a divergent history. Each time etcd opens it at our snapshot record and appends to it.
 #[test]
-fn etcd_reads_what_we_leave_of_a_log() {
+fn etcd_reads_our_truncated_and_reset_log() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
     let mut wal = create(&dir);
@@ -186,63 +186,72 @@ fn etcd_reads_what_we_leave_of_a_log() {
         append(&mut wal, first..=first + 59, round);
         // Not committed, and replaced.
         append(&mut wal, first + 40..=first + 69, round + 1);
-        let at = mark(first + 20, round);
+        let snapshot = mark(first + 20, round);
         let before = segments(&dir);
-        wal.save_snapshot_mark(at, members()).unwrap();
-        let released = wal.release(at.index - 3).unwrap();
+        wal.save_snapshot_mark(snapshot, members()).unwrap();
+        let released = wal.release(snapshot.index - 3).unwrap();
         assert!(released.segments > 0 || round == 1, "nothing to drop");
         assert_eq!(segments(&dir), before - released.segments);
         drop(wal);
-        let ours = both_read(&dir, at.index + 5);
-        assert_eq!((ours.start.mark, ours.start.conf_state), (at, members()));
+        let ours = both_read(&dir, snapshot.index + 5);
+        assert_eq!(
+            (ours.start.mark, ours.start.conf_state),
+            (snapshot, members())
+        );
         assert_eq!(ours.entries.len(), 49);
 
-        let [index, term] = [at.index, at.term].map(|n| n.to_string());
-        ran(&waltool(&["append", path, &index, &term, "7"]));
-        assert_eq!(both_read(&dir, at.index).entries.len(), 56);
-        wal = open(&dir, at.index).0;
+        let [index, term] = [snapshot.index, snapshot.term].map(|n| n.to_string());
+        assert_success(&waltool(&["append", path, &index, &term, "7"]));
+        assert_eq!(both_read(&dir, snapshot.index).entries.len(), 56);
+        wal = open(&dir, snapshot.index).0;
     }
 
     let last = wal.last_index();
-    for (at, ends) in [(mark(last + 500, 8), 0), (mark(last + 520, 9), last + 560)] {
+    let reset_to = |mut wal: Wal<OsVfs>, snapshot: SnapshotMark| {
         let state = HardState {
-            term: Some(at.term),
+            term: Some(snapshot.term),
             vote: Some(0),
-            commit: Some(at.index),
+            commit: Some(snapshot.index),
         };
-        wal.restart_at(at, members(), &state).unwrap();
+        wal.restart_at(snapshot, members(), &state).unwrap();
         drop(wal);
-        let ours = both_read(&dir, at.index);
-        assert_eq!((ours.start.mark, ours.entries.len()), (at, 0));
+        let ours = both_read(&dir, snapshot.index);
+        assert_eq!((ours.start.mark, ours.entries.len()), (snapshot, 0));
         assert_eq!(ours.start.conf_state, members());
-        wal = open(&dir, at.index).0;
-        if ends == 0 {
-            append(&mut wal, at.index + 1..=last + 560, at.term);
-            continue;
-        }
-        // Entries up to that index are still in the log, but are not visible.
-        assert!(segments(&dir) > 3);
-        append(&mut wal, at.index + 1..=at.index + 2, at.term);
-        drop(wal);
-        assert_eq!(both_read(&dir, at.index).entries.len(), 2);
-        wal = open(&dir, at.index).0;
-        while wal.release(at.index).unwrap().more {}
-        assert_eq!(segments(&dir), 1);
-        drop(wal);
-        assert_eq!(both_read(&dir, at.index).entries.len(), 2);
-        let [index, term] = [at.index, at.term].map(|n| n.to_string());
-        ran(&waltool(&["append", path, &index, &term, "40"]));
-        assert_eq!(both_read(&dir, u64::MAX).entries.len(), 42);
-        return;
-    }
-    panic!("the second snapshot was never tried");
+        open(&dir, snapshot.index).0
+    };
+
+    let beyond_end = mark(last + 500, 8);
+    let mut wal = reset_to(wal, beyond_end);
+    append(&mut wal, beyond_end.index + 1..=last + 560, beyond_end.term);
+
+    // The entries that this snapshot replaces are still in the log, but are not visible.
+    let divergent = mark(last + 520, 9);
+    let mut wal = reset_to(wal, divergent);
+    assert!(segments(&dir) > 3);
+    append(
+        &mut wal,
+        divergent.index + 1..=divergent.index + 2,
+        divergent.term,
+    );
+    drop(wal);
+    assert_eq!(both_read(&dir, divergent.index).entries.len(), 2);
+
+    let (mut wal, _) = open(&dir, divergent.index);
+    while wal.release(divergent.index).unwrap().more {}
+    assert_eq!(segments(&dir), 1);
+    drop(wal);
+    assert_eq!(both_read(&dir, divergent.index).entries.len(), 2);
+    let [index, term] = [divergent.index, divergent.term].map(|n| n.to_string());
+    assert_success(&waltool(&["append", path, &index, &term, "40"]));
+    assert_eq!(both_read(&dir, u64::MAX).entries.len(), 42);
 }
 
 #[test]
-fn we_read_what_etcd_writes_and_go_on_in_it() {
+fn we_read_and_append_to_etcd_log() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
-    ran(&waltool(&["write", dir.to_str().unwrap(), "150"]));
+    assert_success(&waltool(&["write", dir.to_str().unwrap(), "150"]));
     assert!(segments(&dir) > 3, "etcd never cut it");
 
     assert_eq!(both_read(&dir, u64::MAX).entries.len(), 150);
@@ -254,13 +263,16 @@ fn we_read_what_etcd_writes_and_go_on_in_it() {
 
 /// The last snapshot record is far ahead of the log: the hard state that would have committed it was never written.
 #[test]
-fn we_read_what_etcd_leaves_of_a_log() {
+fn we_read_truncated_etcd_log() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
     let path = dir.to_str().unwrap();
-    ran(&waltool(&["truncate", path, "230"]));
-    let first = fs::read_dir(&dir).unwrap().map(|f| f.unwrap().file_name());
-    let first = first.min().unwrap();
+    assert_success(&waltool(&["truncate", path, "230"]));
+    let first = fs::read_dir(&dir)
+        .unwrap()
+        .map(|f| f.unwrap().file_name())
+        .min()
+        .unwrap();
     assert!(
         !first.to_str().unwrap().starts_with(&"0".repeat(16)),
         "never purged: {first:?}"
@@ -287,16 +299,17 @@ fn we_read_what_etcd_leaves_of_a_log() {
 }
 
 #[test]
-fn we_read_what_etcd_receives() {
+fn we_read_etcd_log_after_received_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     // A log of 60 entries, then a snapshot of term 3, then more entries.
     let receive = |name: String, index: u64, entries: &str| {
         let dir = folder.path().join(name);
         let index = index.to_string();
         let path = dir.to_str().unwrap();
-        ran(&waltool(&["receive", path, "60", &index, "3", entries]));
+        assert_success(&waltool(&["receive", path, "60", &index, "3", entries]));
         dir
     };
+
     // Snapshots just after the end of the log, and far beyond it.
     for index in [61, 400] {
         let dir = receive(format!("wal{index}"), index, "10");
@@ -305,15 +318,17 @@ fn we_read_what_etcd_receives() {
         let refused = try_open(&dir, index - 1);
         assert!(refused.is_err(), "entries are missing");
     }
+
     // A snapshot that replaces the last entries.
     let dir = receive("wal".to_owned(), 45, "10");
     let ours = both_read(&dir, 45);
     let terms: Vec<_> = ours.entries.iter().map(|e| e.term.unwrap()).collect();
     assert_eq!(terms, [3; 10]);
+
     // Until new entries are written, etcd returns the stale ones after the snapshot, which raft must not see.
     let dir = receive("none".to_owned(), 45, "0");
-    let etcds = read_by_etcd(&dir, mark(45, 3)).unwrap();
-    assert_eq!(etcds["entries"].as_array().unwrap().len(), 15);
+    let read_by_etcd = read_with_etcd(&dir, mark(45, 3)).unwrap();
+    assert_eq!(read_by_etcd["entries"].as_array().unwrap().len(), 15);
     let (_, recovered) = open(&dir, 45);
     assert_eq!(
         (recovered.start.mark, recovered.entries.len()),
@@ -323,7 +338,7 @@ fn we_read_what_etcd_receives() {
 
 /// The log of a real etcd that took many snapshots and purged what they cover.
 #[tokio::test]
-async fn we_read_the_log_of_a_real_etcd() {
+async fn we_read_log_of_real_etcd() {
     let folder = tempfile::tempdir().unwrap();
     let flags = ["--snapshot-count=10", "--max-wals=1", "--unsafe-no-fsync"];
     let mut server = e2e::Server::start(e2e::Kind::Etcd, folder.path(), &flags);
@@ -333,6 +348,7 @@ async fn we_read_the_log_of_a_real_etcd() {
     for n in 0..220 {
         e2e::client::put(server.url(), &format!("key{}", n % 4), &value).await;
     }
+
     server.stop();
     let before = segments(&dir);
     // etcd purges segments when it starts, and then every 30 s.
@@ -345,11 +361,13 @@ async fn we_read_the_log_of_a_real_etcd() {
         );
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
+
     for n in 0..120 {
         e2e::client::put(server.url(), &format!("small{n}"), "value").await;
     }
     // Kill it, so that the end of the log is not closed cleanly.
     server.kill();
+
     let newest = both_read(&dir, u64::MAX);
     assert!(
         newest.marks.len() == 1 && newest.start.mark.index > 300,
@@ -362,11 +380,11 @@ async fn we_read_the_log_of_a_real_etcd() {
     let refused = try_open(&dir, 0);
     assert!(refused.is_err(), "the beginning was purged");
 
-    let at = newest.start.mark;
-    let (mut wal, _) = open(&dir, at.index);
+    let snapshot = newest.start.mark;
+    let (mut wal, _) = open(&dir, snapshot.index);
     let last = wal.last_index();
-    append(&mut wal, last + 1..=last + 50, at.term);
-    wal.save_snapshot_mark(mark(last, at.term), members())
+    append(&mut wal, last + 1..=last + 50, snapshot.term);
+    wal.save_snapshot_mark(mark(last, snapshot.term), members())
         .unwrap();
     while wal.release(last).unwrap().more {}
     drop(wal);
@@ -375,7 +393,7 @@ async fn we_read_the_log_of_a_real_etcd() {
 
 /// The comparison would prove nothing if etcd's side accepted anything.
 #[test]
-fn etcd_refuses_a_damaged_log_as_we_do() {
+fn etcd_and_we_refuse_damaged_log() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("wal");
     waltool(&["write", dir.to_str().unwrap(), "30"]);
@@ -383,10 +401,10 @@ fn etcd_refuses_a_damaged_log_as_we_do() {
     let mut bytes = fs::read(&file).unwrap();
     // Damage the data of the last entry, so that only its CRC detects it.
     let data = [b'a' + 10; 90];
-    let at = bytes.windows(90).position(|window| window == data).unwrap();
-    bytes[at + 45] ^= 1;
+    let offset = bytes.windows(90).position(|window| window == data).unwrap();
+    bytes[offset + 45] ^= 1;
     fs::write(&file, bytes).unwrap();
-    let error = read_by_etcd(&dir, BEGINNING).unwrap_err();
+    let error = read_with_etcd(&dir, BEGINNING).unwrap_err();
     assert!(error.contains("crc mismatch"), "{error}");
     let ours = try_open(&dir, 0);
     let error = ours.err().unwrap().to_string();

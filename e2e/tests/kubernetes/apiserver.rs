@@ -22,10 +22,10 @@ const NAMESPACE: &str = "default";
 /// The number of concurrent creates.
 const CREATORS: usize = 16;
 /// The poll interval.
-const STEP: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A client of a kube-apiserver, as soon as that is ready.
-async fn ready(server: &mut ApiServer) -> Result<Client> {
+async fn wait_ready(server: &mut ApiServer) -> Result<Client> {
     let config = Kubeconfig::read_from(server.kubeconfig())?;
     let mut config = Config::from_custom_kubeconfig(config, &KubeConfigOptions::default()).await?;
     // The tests examine errors, so do not retry.
@@ -33,32 +33,36 @@ async fn ready(server: &mut ApiServer) -> Result<Client> {
     let client = Client::try_from(config)?;
     let began = Instant::now();
     loop {
-        let asked = http::Request::get("/readyz").body(Vec::new())?;
-        if client.request_text(asked).await.is_ok() {
+        let request = http::Request::get("/readyz").body(Vec::new())?;
+        if client.request_text(request).await.is_ok() {
             return Ok(client);
         }
         ensure!(server.is_running(), "it ended:\n{}", server.log());
         ensure!(began.elapsed() < LIMIT, "not ready:\n{}", server.log());
-        sleep(STEP).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Starts one on a store and waits until it is ready.
-async fn api(folder: &Path, stores: &[&str], flags: &[&str]) -> Result<(ApiServer, Client)> {
+/// Starts a kube-apiserver on a store, and waits until it is ready.
+async fn start_apiserver(
+    folder: &Path,
+    stores: &[&str],
+    flags: &[&str],
+) -> Result<(ApiServer, Client)> {
     let mut server = ApiServer::start(folder, stores, flags)?;
-    let client = ready(&mut server).await?;
-    let spaces: Api<k8s_openapi::api::core::v1::Namespace> = Api::all(client.clone());
+    let client = wait_ready(&mut server).await?;
+    let namespaces: Api<k8s_openapi::api::core::v1::Namespace> = Api::all(client.clone());
     // kube-apiserver creates this namespace itself, a moment after it is ready.
     let began = Instant::now();
-    while spaces.get_opt(NAMESPACE).await?.is_none() {
+    while namespaces.get_opt(NAMESPACE).await?.is_none() {
         ensure!(began.elapsed() < LIMIT, "no namespace {NAMESPACE}");
-        sleep(STEP).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok((server, client))
 }
 
 /// An object with a label and a value.
-fn object(name: &str, label: &str, value: &str) -> ConfigMap {
+fn config_map(name: &str, label: &str, value: &str) -> ConfigMap {
     ConfigMap {
         metadata: ObjectMeta {
             name: Some(name.to_owned()),
@@ -71,16 +75,18 @@ fn object(name: &str, label: &str, value: &str) -> ConfigMap {
 }
 
 /// Creates objects, `CREATORS` at once, and retries each until it exists. Returns the number of failed attempts.
-async fn fill(objects: &Api<ConfigMap>, all: Vec<ConfigMap>) -> Result<usize> {
-    let failures = stream::iter(all).map(async |one: ConfigMap| create(objects, &one).await);
-    let failures = failures.buffer_unordered(CREATORS);
-    failures.try_fold(0, async |sum, n| Ok(sum + n)).await
+async fn create_all(objects: &Api<ConfigMap>, all: Vec<ConfigMap>) -> Result<usize> {
+    stream::iter(all)
+        .map(async |item: ConfigMap| create(objects, &item).await)
+        .buffer_unordered(CREATORS)
+        .try_fold(0, async |sum, n| Ok(sum + n))
+        .await
 }
 
-async fn create(objects: &Api<ConfigMap>, one: &ConfigMap) -> Result<usize> {
+async fn create(objects: &Api<ConfigMap>, item: &ConfigMap) -> Result<usize> {
     let began = Instant::now();
     for failed in 0.. {
-        match objects.create(&PostParams::default(), one).await {
+        match objects.create(&PostParams::default(), item).await {
             Ok(_) => return Ok(failed),
             // An earlier attempt with an unknown outcome has succeeded.
             Err(kube::Error::Api(status)) if failed > 0 && status.reason == "AlreadyExists" => {
@@ -89,7 +95,7 @@ async fn create(objects: &Api<ConfigMap>, one: &ConfigMap) -> Result<usize> {
             Err(error) if began.elapsed() > LIMIT => {
                 return Err(error).context("an object cannot be created");
             }
-            Err(_) => sleep(STEP).await,
+            Err(_) => sleep(POLL_INTERVAL).await,
         }
     }
     bail!("unreachable: the loop has no end")

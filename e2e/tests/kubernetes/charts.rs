@@ -32,21 +32,21 @@ fn variations(chart: &str) -> Vec<PathBuf> {
 fn documents(yaml: &str) -> Vec<Value> {
     let parsed = serde_saphyr::from_multiple(yaml);
     let mut documents = parsed.unwrap_or_else(|error| panic!("{error}\n{yaml}"));
-    documents.iter_mut().for_each(whole_numbers);
+    documents.iter_mut().for_each(normalize_numbers);
     documents
 }
 
 /// YAML and Kubernetes treat 50.0 as 50.
-fn whole_numbers(value: &mut Value) {
+fn normalize_numbers(value: &mut Value) {
     match value {
         Value::Number(number) => {
-            let whole = number.as_f64().filter(|float| float.fract() == 0.0);
-            if let (true, Some(whole)) = (number.is_f64(), whole) {
-                *value = json!(whole as i64);
+            let integer = number.as_f64().filter(|float| float.fract() == 0.0);
+            if let (true, Some(integer)) = (number.is_f64(), integer) {
+                *value = json!(integer as i64);
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(whole_numbers),
-        Value::Object(entries) => entries.values_mut().for_each(whole_numbers),
+        Value::Array(items) => items.iter_mut().for_each(normalize_numbers),
+        Value::Object(entries) => entries.values_mut().for_each(normalize_numbers),
         _ => {}
     }
 }
@@ -73,7 +73,7 @@ fn render(chart: &str, more: &[&str]) -> Vec<Value> {
 }
 
 /// Every chart with each of its variations, rendered.
-fn all() -> Vec<(String, Vec<Value>)> {
+fn render_all() -> Vec<(String, Vec<Value>)> {
     let mut all = Vec::new();
     for chart in [OPERATOR, CLUSTER] {
         for values in variations(chart) {
@@ -86,13 +86,17 @@ fn all() -> Vec<(String, Vec<Value>)> {
 }
 
 fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
-    let found = value.pointer(pointer).and_then(Value::as_str);
-    found.unwrap_or_else(|| panic!("no text at {pointer} of {value:#}"))
+    value
+        .pointer(pointer)
+        .and_then(Value::as_str)
+        .unwrap_or_else(|| panic!("no text at {pointer} of {value:#}"))
 }
 
 fn of_kind<'a>(objects: &'a [Value], kind: &str) -> Vec<&'a Value> {
-    let matching = objects.iter().filter(|object| object["kind"] == kind);
-    matching.collect()
+    objects
+        .iter()
+        .filter(|object| object["kind"] == kind)
+        .collect()
 }
 
 fn only<'a>(objects: &'a [Value], kind: &str) -> &'a Value {
@@ -102,7 +106,7 @@ fn only<'a>(objects: &'a [Value], kind: &str) -> &'a Value {
 }
 
 /// Kinds that create no pods.
-const INERT: &[&str] = &[
+const KINDS_WITHOUT_PODS: &[&str] = &[
     "ClusterRole",
     "ClusterRoleBinding",
     "ConfigMap",
@@ -124,13 +128,13 @@ fn pod(object: &Value) -> Option<&Value> {
     match text(object, "/kind") {
         "Pod" => Some(&object["spec"]),
         "Deployment" => Some(&object["spec"]["template"]["spec"]),
-        inert if INERT.contains(&inert) => None,
+        inert if KINDS_WITHOUT_PODS.contains(&inert) => None,
         other => panic!("{other}: decide here whether it runs something"),
     }
 }
 
 #[test]
-fn both_lint_without_a_warning() {
+fn charts_lint_without_warnings() {
     let helm = Helm::new();
     for chart in [OPERATOR, CLUSTER] {
         for values in variations(chart) {
@@ -147,15 +151,15 @@ fn both_lint_without_a_warning() {
 }
 
 #[test]
-fn both_have_the_version_of_what_they_install() {
+fn chart_app_version_matches_package() {
     for chart in [OPERATOR, CLUSTER] {
-        let about = file(&format!("{chart}/Chart.yaml"));
-        assert_eq!(text(&about, "/appVersion"), env!("CARGO_PKG_VERSION"));
+        let metadata = file(&format!("{chart}/Chart.yaml"));
+        assert_eq!(text(&metadata, "/appVersion"), env!("CARGO_PKG_VERSION"));
     }
 }
 
-/// Checks the `restricted` Pod Security Standard, and this project's additional rules.
-fn restricted(pod: &Value) -> Result<(), String> {
+/// Checks the `check_restricted` Pod Security Standard, and this project's additional rules.
+fn check_restricted(pod: &Value) -> Result<(), String> {
     let refuse = |what: &str| Err(format!("{what}: {pod:#}"));
     for host in ["hostNetwork", "hostPID", "hostIPC", "initContainers"] {
         if pod.get(host).is_some() {
@@ -163,8 +167,12 @@ fn restricted(pod: &Value) -> Result<(), String> {
         }
     }
     let volumes = pod["volumes"].as_array();
-    let foreign = |volume: &&Value| volume.get("secret").is_none();
-    if volumes.into_iter().flatten().any(|volume| foreign(&volume)) {
+    let is_not_secret = |volume: &&Value| volume.get("secret").is_none();
+    if volumes
+        .into_iter()
+        .flatten()
+        .any(|volume| is_not_secret(&volume))
+    {
         return refuse("mounts what is no Secret");
     }
     let security = &pod["securityContext"];
@@ -174,19 +182,20 @@ fn restricted(pod: &Value) -> Result<(), String> {
     if security["seccompProfile"] != json!({"type": "RuntimeDefault"}) {
         return refuse("has no seccomp profile");
     }
+
     let containers = pod["containers"].as_array();
     for container in containers.into_iter().flatten() {
-        let wanted = json!({
+        let required = json!({
             "allowPrivilegeEscalation": false,
             "readOnlyRootFilesystem": true,
             "capabilities": {"drop": ["ALL"]},
         });
-        if container["securityContext"] != wanted {
+        if container["securityContext"] != required {
             return refuse("has more rights than it needs");
         }
         let image = container["image"].as_str().unwrap_or_default();
-        let last = image.rsplit('/').next().unwrap_or_default();
-        if !last.contains([':', '@']) || last.ends_with(":latest") {
+        let image_name = image.rsplit('/').next().unwrap_or_default();
+        if !image_name.contains([':', '@']) || image_name.ends_with(":latest") {
             return refuse("may run another image tomorrow");
         }
         let requests = &container["resources"]["requests"];
@@ -200,22 +209,22 @@ fn restricted(pod: &Value) -> Result<(), String> {
 #[test]
 fn every_pod_is_restricted() {
     let mut pods = 0;
-    for (values, objects) in all() {
+    for (values, objects) in render_all() {
         for object in &objects {
             let Some(pod) = pod(object) else { continue };
-            restricted(pod).unwrap_or_else(|error| panic!("{values}: {error}"));
+            check_restricted(pod).unwrap_or_else(|error| panic!("{values}: {error}"));
             pods += 1;
         }
     }
     assert!(pods > 0);
 }
 
-/// The test above would also pass if `restricted` checked nothing.
+/// The test above would also pass if `check_restricted` checked nothing.
 #[test]
-fn a_pod_that_is_not_restricted_is_noticed() {
+fn unrestricted_pod_is_detected() {
     let objects = render(OPERATOR, &[]);
     let good = pod(only(&objects, "Deployment")).unwrap();
-    restricted(good).unwrap();
+    check_restricted(good).unwrap();
     let container = "/containers/0";
     for (pointer, bad) in [
         ("/securityContext/runAsNonRoot".to_owned(), json!(false)),
@@ -241,16 +250,18 @@ fn a_pod_that_is_not_restricted_is_noticed() {
         let mut pod = good.clone();
         let (parent, name) = pointer.rsplit_once('/').unwrap();
         pod.pointer_mut(parent).unwrap()[name] = bad;
-        assert!(restricted(&pod).is_err(), "{pointer}");
+        assert!(check_restricted(&pod).is_err(), "{pointer}");
     }
 }
 
 #[test]
-fn the_crds_are_those_of_the_crate_and_stay() {
+fn chart_crds_match_generated_and_are_kept() {
     let names = |folder: &str| -> BTreeSet<String> {
         let files = fs::read_dir(root().join(folder)).unwrap();
-        let names = files.map(|entry| entry.unwrap().file_name());
-        names.map(|name| name.into_string().unwrap()).collect()
+        files
+            .map(|entry| entry.unwrap().file_name())
+            .map(|name| name.into_string().unwrap())
+            .collect()
     };
     let copies = format!("{OPERATOR}/files/crds");
     assert_eq!(names("crds/yaml"), names(&copies));
@@ -293,16 +304,19 @@ fn the_crds_are_those_of_the_crate_and_stay() {
 /// The environment of the operator's container.
 fn environment(objects: &[Value]) -> BTreeMap<String, Value> {
     let pod = pod(only(objects, "Deployment")).unwrap();
-    let variables = pod["containers"][0]["env"].as_array().unwrap().iter();
-    let variables = variables.map(|variable| {
-        let value = variable.get("value").unwrap_or(&variable["valueFrom"]);
-        (text(variable, "/name").to_owned(), value.clone())
-    });
-    variables.collect()
+    pod["containers"][0]["env"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|variable| {
+            let value = variable.get("value").unwrap_or(&variable["valueFrom"]);
+            (text(variable, "/name").to_owned(), value.clone())
+        })
+        .collect()
 }
 
 #[test]
-fn values_become_the_operators_environment() {
+fn values_set_operator_environment() {
     let objects = render(OPERATOR, &[]);
     let name = text(only(&objects, "Deployment"), "/metadata/name");
     let variables = environment(&objects);
@@ -346,6 +360,7 @@ fn values_become_the_operators_environment() {
     ] {
         assert_eq!(variables[variable], value, "{variable}");
     }
+
     let pod = pod(only(&objects, "Deployment")).unwrap();
     let image = text(pod, "/containers/0/image");
     let expected = "registry.example:5000/mirror/tools/cairn-operator@sha256:0123456789abcdef";
@@ -377,8 +392,8 @@ fn selects(selector: &Value, labels: &Value) -> bool {
 }
 
 #[test]
-fn selectors_find_the_operator_and_nothing_else() {
-    for (values, objects) in all() {
+fn selectors_match_only_operator_pods() {
+    for (values, objects) in render_all() {
         let [deployment] = of_kind(&objects, "Deployment")[..] else {
             continue;
         };
@@ -391,8 +406,12 @@ fn selectors_find_the_operator_and_nothing_else() {
             assert_eq!(pod["containers"][0]["ports"][0]["name"], port);
         }
         for kind in ["PodDisruptionBudget", "PodMonitor"] {
-            let own = |object: &&Value| object["spec"]["namespaceSelector"].is_null();
-            for object in of_kind(&objects, kind).into_iter().filter(own) {
+            let is_in_own_namespace =
+                |object: &&Value| object["spec"]["namespaceSelector"].is_null();
+            for object in of_kind(&objects, kind)
+                .into_iter()
+                .filter(is_in_own_namespace)
+            {
                 selectors.push(&object["spec"]["selector"]["matchLabels"]);
             }
         }
@@ -409,7 +428,7 @@ fn selectors_find_the_operator_and_nothing_else() {
 }
 
 #[test]
-fn labels_of_the_chart_win() {
+fn chart_labels_override_custom_labels() {
     let full = root().join(OPERATOR).join("ci/full-values.yaml");
     let objects = render(OPERATOR, &["--values", full.to_str().unwrap()]);
     for object in &objects {
@@ -424,7 +443,7 @@ fn labels_of_the_chart_win() {
 }
 
 #[test]
-fn a_budget_exists_only_beside_a_second_operator() {
+fn disruption_budget_needs_two_replicas() {
     for (replicas, budgets) in [("0", 0), ("1", 0), ("2", 1), ("3", 1)] {
         let objects = render(OPERATOR, &["--set", &format!("replicas={replicas}")]);
         let found = of_kind(&objects, "PodDisruptionBudget").len();
@@ -437,7 +456,7 @@ fn a_budget_exists_only_beside_a_second_operator() {
 
 /// Also with helm 3, whose `--wait` tolerates `maxUnavailable` missing pods.
 #[test]
-fn an_update_leaves_an_operator_at_work_until_the_next_one_is_ready() {
+fn operator_update_keeps_one_replica_ready() {
     for (replicas, surge, unavailable) in [("1", 1, 0), ("2", 0, 1), ("3", 0, 1)] {
         let objects = render(OPERATOR, &["--set", &format!("replicas={replicas}")]);
         let strategy = &only(&objects, "Deployment")["spec"]["strategy"]["rollingUpdate"];
@@ -447,7 +466,7 @@ fn an_update_leaves_an_operator_at_work_until_the_next_one_is_ready() {
 }
 
 #[test]
-fn what_is_switched_off_is_not_there() {
+fn disabled_features_render_nothing() {
     let minimal = root().join(OPERATOR).join("ci/minimal-values.yaml");
     let objects = render(OPERATOR, &["--values", minimal.to_str().unwrap()]);
     let kinds: Vec<&str> = objects.iter().map(|object| text(object, "/kind")).collect();
@@ -457,7 +476,8 @@ fn what_is_switched_off_is_not_there() {
 }
 
 #[test]
-fn bad_values_are_refused_with_a_word() {
+#[expect(clippy::too_many_lines, reason = "a plain table")]
+fn invalid_values_are_rejected_with_reason() {
     // Chart, values, and the words that the error must contain.
     let cases: &[(&str, &str, &[&str])] = &[
         (OPERATOR, "replica=2", &["replica", "not allowed"]),
@@ -625,27 +645,30 @@ fn bad_values_are_refused_with_a_word() {
             &["/test/timeoutSeconds", "minimum"],
         ),
     ];
-    for (chart, values, words) in cases {
+    for (chart, values, expected_texts) in cases {
         let error = try_render(chart, &["--set", values])
             .err()
             .unwrap_or_else(|| panic!("{values} is taken"));
-        for word in *words {
-            assert!(error.contains(word), "{values}: no {word:?} in: {error}");
+        for expected in *expected_texts {
+            assert!(
+                error.contains(expected),
+                "{values}: no {expected:?} in: {error}"
+            );
         }
     }
 }
 
 #[test]
-fn a_release_whose_name_cannot_be_a_cluster_is_refused() {
+fn invalid_cluster_name_is_rejected() {
     let helm = Helm::new();
     let long = "a".repeat(43);
-    for (release, word) in [
+    for (release, expected) in [
         (long.as_str(), "at most 42"),
         ("1st", "starts with a letter"),
     ] {
         let output = helm.run(["template", release, CLUSTER]);
         assert!(
-            !output.success && output.err.contains(word),
+            !output.success && output.err.contains(expected),
             "{}",
             output.err
         );
@@ -656,7 +679,7 @@ fn a_release_whose_name_cannot_be_a_cluster_is_refused() {
 
 /// Names are valid in Kubernetes, also for the longest release name.
 #[test]
-fn names_stay_short_enough() {
+fn names_fit_kubernetes_length_limits() {
     let release = format!("r{}", "x".repeat(52));
     for name in ["", "--set=fullnameOverride=o"] {
         let mut arguments = vec!["template", &release, OPERATOR, "--set", "replicas=2"];
@@ -664,7 +687,8 @@ fn names_stay_short_enough() {
         let output = Helm::new().run(&arguments);
         assert!(output.success, "{}", output.err);
         for object in documents(&output.out) {
-            let (kind, name) = (text(&object, "/kind"), text(&object, "/metadata/name"));
+            let kind = text(&object, "/kind");
+            let name = text(&object, "/metadata/name");
             let longest = match kind {
                 "CustomResourceDefinition" | "ClusterRole" | "ClusterRoleBinding" => 253,
                 "ValidatingAdmissionPolicy" | "ValidatingAdmissionPolicyBinding" => 253,
@@ -683,15 +707,19 @@ fn names_stay_short_enough() {
 }
 
 /// One permission: group, resource, verb. `resource/=name` limits it to one object.
-type Right = (String, String, String);
+type Permission = (String, String, String);
 
 /// What the rules of a role grant.
-fn granted(role: &Value) -> BTreeSet<Right> {
+fn granted_by(role: &Value) -> BTreeSet<Permission> {
     let list = |rule: &Value, what: &str| -> Vec<String> {
-        let list = rule[what].as_array().into_iter().flatten();
-        list.map(|item| item.as_str().unwrap().to_owned()).collect()
+        rule[what]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|item| item.as_str().unwrap().to_owned())
+            .collect()
     };
-    let mut rights = BTreeSet::new();
+    let mut permissions = BTreeSet::new();
     for rule in role["rules"].as_array().unwrap() {
         assert!(rule.get("nonResourceURLs").is_none(), "{rule}");
         let names = list(rule, "resourceNames");
@@ -702,17 +730,17 @@ fn granted(role: &Value) -> BTreeSet<Right> {
                     if !names.is_empty() {
                         resource = format!("{resource}/={}", names.join(","));
                     }
-                    rights.insert((group.clone(), resource, verb));
+                    permissions.insert((group.clone(), resource, verb));
                 }
             }
         }
     }
-    rights
+    permissions
 }
 
 /// The operator's cluster-scoped permissions. `operator/tests/model/rights.rs` checks the permissions for a cluster's
 /// objects against the requests that the operator makes.
-const OF_NO_NAMESPACE: &[(&str, &str, &[&str])] = &[
+const CLUSTER_SCOPED_PERMISSIONS: &[(&str, &str, &[&str])] = &[
     ("", "nodes", &["get", "list", "watch"]),
     ("storage.k8s.io", "storageclasses", &["get"]),
     (
@@ -722,21 +750,24 @@ const OF_NO_NAMESPACE: &[(&str, &str, &[&str])] = &[
     ),
 ];
 /// The operator's permissions in its own namespace.
-const LEASE: &[(&str, &str, &[&str])] = &[
+const LEASE_PERMISSIONS: &[(&str, &str, &[&str])] = &[
     ("coordination.k8s.io", "leases", &["create"]),
     ("coordination.k8s.io", "leases/=LEASE", &["get", "update"]),
 ];
 
-fn rights(table: &[(&str, &str, &[&str])]) -> BTreeSet<Right> {
-    let rows = table.iter().flat_map(|(group, resource, verbs)| {
-        let verbs = verbs.iter();
-        verbs.map(|verb| (group.to_string(), resource.to_string(), verb.to_string()))
-    });
-    rows.collect()
+fn permissions(table: &[(&str, &str, &[&str])]) -> BTreeSet<Permission> {
+    table
+        .iter()
+        .flat_map(|(group, resource, verbs)| {
+            verbs
+                .iter()
+                .map(|verb| (group.to_string(), resource.to_string(), verb.to_string()))
+        })
+        .collect()
 }
 
 /// The permissions of the role that a binding refers to.
-fn bound(objects: &[Value], binding: &Value) -> BTreeSet<Right> {
+fn granted_by_binding(objects: &[Value], binding: &Value) -> BTreeSet<Permission> {
     let account = only(objects, "ServiceAccount");
     let name = text(account, "/metadata/name");
     let subject = json!([{"kind": "ServiceAccount", "name": name, "namespace": NAMESPACE}]);
@@ -746,55 +777,58 @@ fn bound(objects: &[Value], binding: &Value) -> BTreeSet<Right> {
         text(role, "/metadata/name") == text(binding, "/roleRef/name")
             && role["metadata"]["namespace"] == binding["metadata"]["namespace"]
     });
-    granted(role.unwrap())
+    granted_by(role.unwrap())
 }
 
 #[test]
-fn in_named_namespaces_the_operator_has_the_same_rights_and_none_elsewhere() {
+fn namespaced_install_has_same_permissions_only_there() {
     for values in ["replicas=1", "fullnameOverride=other,nameOverride=name"] {
-        let everywhere = render(OPERATOR, &["--set", values]);
-        let named = format!("{values},watchNamespaces={{a,b}}");
-        let named = render(OPERATOR, &["--set", &named]);
-        let all = bound(&everywhere, only(&everywhere, "ClusterRoleBinding"));
+        let cluster_wide = render(OPERATOR, &["--set", values]);
+        let namespaced = format!("{values},watchNamespaces={{a,b}}");
+        let namespaced = render(OPERATOR, &["--set", &namespaced]);
+        let all = granted_by_binding(&cluster_wide, only(&cluster_wide, "ClusterRoleBinding"));
         assert!(all.iter().all(|(group, resource, verb)| {
             [group, resource, verb]
                 .iter()
-                .all(|word| !word.contains('*'))
+                .all(|expected| !expected.contains('*'))
         }));
         for kind in [
             "ClusterRole",
             "ClusterRoleBinding",
             "ValidatingAdmissionPolicy",
         ] {
-            assert!(of_kind(&named, kind).is_empty());
+            assert!(of_kind(&namespaced, kind).is_empty());
         }
-        assert_eq!(environment(&named)["CAIRN_WATCH_NAMESPACES"], "a,b");
-        assert!(!environment(&everywhere).contains_key("CAIRN_WATCH_NAMESPACES"));
+        assert_eq!(environment(&namespaced)["CAIRN_WATCH_NAMESPACES"], "a,b");
+        assert!(!environment(&cluster_wide).contains_key("CAIRN_WATCH_NAMESPACES"));
 
-        let lease = environment(&named)["CAIRN_LEASE_NAME"].clone();
+        let lease = environment(&namespaced)["CAIRN_LEASE_NAME"].clone();
         let lease = lease.as_str().unwrap();
-        let own: BTreeSet<Right> = rights(LEASE)
+        let lease_permissions: BTreeSet<Permission> = permissions(LEASE_PERMISSIONS)
             .into_iter()
             .map(|(group, resource, verb)| (group, resource.replace("LEASE", lease), verb))
             .collect();
-        let mut places = BTreeMap::new();
-        for binding in of_kind(&named, "RoleBinding") {
-            let place = text(binding, "/metadata/namespace");
-            places.insert(place, bound(&named, binding));
+        let mut by_namespace = BTreeMap::new();
+        for binding in of_kind(&namespaced, "RoleBinding") {
+            let namespace = text(binding, "/metadata/namespace");
+            by_namespace.insert(namespace, granted_by_binding(&namespaced, binding));
         }
-        assert_eq!(places.remove(NAMESPACE), Some(own));
-        assert_eq!(places.len(), 2);
-        for (place, rights_there) in places {
-            let without = all.difference(&rights_there).cloned();
-            let without: BTreeSet<Right> = without.collect();
-            assert_eq!(without, rights(OF_NO_NAMESPACE), "{place}");
-            assert!(rights_there.is_subset(&all), "{place}");
+        assert_eq!(by_namespace.remove(NAMESPACE), Some(lease_permissions));
+        assert_eq!(by_namespace.len(), 2);
+        for (namespace, granted) in by_namespace {
+            let missing: BTreeSet<Permission> = all.difference(&granted).cloned().collect();
+            assert_eq!(
+                missing,
+                permissions(CLUSTER_SCOPED_PERMISSIONS),
+                "{namespace}"
+            );
+            assert!(granted.is_subset(&all), "{namespace}");
         }
     }
 }
 
 #[test]
-fn protected_clusters_cannot_be_deleted() {
+fn deletion_protection_policy_is_rendered() {
     let objects = render(OPERATOR, &[]);
     let policy = only(&objects, "ValidatingAdmissionPolicy");
     let binding = only(&objects, "ValidatingAdmissionPolicyBinding");
@@ -808,55 +842,64 @@ fn protected_clusters_cannot_be_deleted() {
     let crd = file("crds/yaml/etcdclusters.yaml");
     let spec = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties";
     assert!(crd.pointer(spec).unwrap()["deletionProtection"].is_object());
-    let output = text(policy, "/spec/validations/0/expression");
+    let expression = text(policy, "/spec/validations/0/expression");
     assert!(
-        output.contains("oldObject.spec.deletionProtection"),
-        "{output}"
+        expression.contains("oldObject.spec.deletionProtection"),
+        "{expression}"
     );
     // Deleting a namespace deletes its clusters, whichever user the namespace controller runs as.
-    let ends = "has(namespaceObject.metadata.deletionTimestamp)";
-    assert!(output.contains(ends), "{output}");
+    let namespace_is_terminating = "has(namespaceObject.metadata.deletionTimestamp)";
+    assert!(
+        expression.contains(namespace_is_terminating),
+        "{expression}"
+    );
     assert!(!policy.to_string().contains("userInfo"), "{policy}");
     let objects = render(OPERATOR, &["--set", "deletionProtection=false"]);
     assert!(of_kind(&objects, "ValidatingAdmissionPolicy").is_empty());
 }
 
 #[test]
-fn namespace_editors_may_edit_its_clusters() {
+fn aggregated_roles_grant_cluster_access() {
     let label = |role: &str| format!("rbac.authorization.k8s.io/aggregate-to-{role}");
     let objects = render(OPERATOR, &[]);
     let mut found = BTreeMap::new();
     for role in of_kind(&objects, "ClusterRole") {
         for user in ["view", "edit", "admin"] {
             if role["metadata"]["labels"][label(user)] == "true" {
-                let rights: &mut BTreeSet<Right> = found.entry(user).or_default();
-                rights.extend(granted(role));
+                let permissions: &mut BTreeSet<Permission> = found.entry(user).or_default();
+                permissions.extend(granted_by(role));
             }
         }
     }
-    let right =
+
+    let permission =
         |resource: &str, verb: &str| ("cairn.dev".to_owned(), resource.to_owned(), verb.to_owned());
     for user in ["view", "edit", "admin"] {
         for verb in ["get", "list", "watch"] {
             assert!(
-                found[user].contains(&right("etcdclusters", verb)),
+                found[user].contains(&permission("etcdclusters", verb)),
                 "{user} {verb}"
             );
         }
         for verb in ["create", "update", "patch", "delete"] {
-            let may = found[user].contains(&right("etcdclusters", verb));
-            assert_eq!(may, user != "view", "{user} {verb}");
+            let can_write = found[user].contains(&permission("etcdclusters", verb));
+            assert_eq!(can_write, user != "view", "{user} {verb}");
             for kind in ["etcdusers", "etcdroles"] {
-                assert_eq!(found[user].contains(&right(kind, verb)), may, "{kind}");
+                assert_eq!(
+                    found[user].contains(&permission(kind, verb)),
+                    can_write,
+                    "{kind}"
+                );
                 // The status records which name in etcd an object may change.
-                assert!(!found[user].contains(&right(&format!("{kind}/status"), verb)));
+                assert!(!found[user].contains(&permission(&format!("{kind}/status"), verb)));
             }
         }
-        let scales = found[user].contains(&right("etcdclusters/scale", "update"));
-        assert_eq!(scales, user != "view", "{user}");
+        let can_scale = found[user].contains(&permission("etcdclusters/scale", "update"));
+        assert_eq!(can_scale, user != "view", "{user}");
         // Only the operator may write a cluster's status.
-        assert!(!found[user].contains(&right("etcdclusters/status", "update")));
+        assert!(!found[user].contains(&permission("etcdclusters/status", "update")));
     }
+
     let objects = render(OPERATOR, &["--set", "rbac.aggregate=false"]);
     assert_eq!(of_kind(&objects, "ClusterRole").len(), 1);
 }
@@ -864,7 +907,7 @@ fn namespace_editors_may_edit_its_clusters() {
 /// Collects all field paths of a schema, with `*` for the items of lists and maps.
 fn fields(schema: &Value, path: &str, found: &mut BTreeSet<String>) {
     // Large types of Kubernetes, which the chart and the operator pass on whole.
-    const WHOLE: [&str; 4] = [
+    const OPAQUE_TYPES: [&str; 4] = [
         "affinity",
         "containerSecurityContext",
         "securityContext",
@@ -873,7 +916,7 @@ fn fields(schema: &Value, path: &str, found: &mut BTreeSet<String>) {
     let properties = schema["properties"].as_object().into_iter().flatten();
     for (name, schema) in properties {
         let path = format!("{path}/{name}");
-        if !WHOLE.contains(&name.as_str()) {
+        if !OPAQUE_TYPES.contains(&name.as_str()) {
             fields(schema, &path, found);
         }
         found.insert(path);
@@ -908,10 +951,12 @@ fn used(schema: &Value, value: &Value, path: &str, found: &mut BTreeSet<String>)
 }
 
 #[test]
-fn every_field_of_the_spec_passes_through_the_cluster_chart() {
+fn cluster_chart_passes_every_spec_field() {
     let crd = file("crds/yaml/etcdclusters.yaml");
-    let schema = crd.pointer("/spec/versions/0/schema/openAPIV3Schema/properties/spec");
-    let (schema, mut known) = (schema.unwrap(), BTreeSet::new());
+    let schema = crd
+        .pointer("/spec/versions/0/schema/openAPIV3Schema/properties/spec")
+        .unwrap();
+    let mut known = BTreeSet::new();
     fields(schema, "", &mut known);
 
     let values = format!("{CLUSTER}/ci/full-values.yaml");
@@ -943,17 +988,25 @@ fn every_field_of_the_spec_passes_through_the_cluster_chart() {
 /// The Secrets that provide a probe's CA bundle, certificate and key.
 fn secrets_by_file(probe: &Value) -> Vec<String> {
     let container = &probe["spec"]["containers"][0];
-    let arguments = container["args"].as_array().unwrap().iter();
-    let arguments = arguments.map(|argument| argument.as_str().unwrap());
-    let files = ["--cacert=", "--cert=", "--key="].into_iter();
-    let files = files.filter_map(|flag| {
-        arguments
-            .clone()
-            .find_map(|output| output.strip_prefix(flag))
-    });
+    let arguments = container["args"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|argument| argument.as_str().unwrap());
+    let files = ["--cacert=", "--cert=", "--key="]
+        .into_iter()
+        .filter_map(|flag| {
+            arguments
+                .clone()
+                .find_map(|argument| argument.strip_prefix(flag))
+        });
     let find = |list: &Value, key: &str, value: &str| {
-        let mut items = list.as_array().unwrap().iter();
-        items.find(|item| item[key] == value).unwrap().clone()
+        list.as_array()
+            .unwrap()
+            .iter()
+            .find(|item| item[key] == value)
+            .unwrap()
+            .clone()
     };
     let secret = |file: &str| {
         let (folder, _) = file.rsplit_once('/').unwrap();
@@ -965,51 +1018,59 @@ fn secrets_by_file(probe: &Value) -> Vec<String> {
 }
 
 #[test]
-fn the_tests_of_the_charts_probe_the_service_of_their_cluster() {
-    let given = format!("{CLUSTER}/ci/full-values.yaml");
-    let zones = format!("{CLUSTER}/ci/zones-values.yaml");
-    let own = "cairn-operator:";
-    let mirrored = "registry.example:5000/cairn-operator@sha256:";
+fn helm_tests_probe_client_service() {
+    let full_values = format!("{CLUSTER}/ci/full-values.yaml");
+    let zones_values = format!("{CLUSTER}/ci/zones-values.yaml");
+    let default_image = "cairn-operator:";
+    let mirrored_image = "registry.example:5000/cairn-operator@sha256:";
     // The Secrets with the CAs, the certificate and its key; none without TLS.
-    let of_operator = ["test-cairn-operator-test-client-tls"; 3];
-    let elsewhere = ["orders-ca", "orders-operator", "orders-operator"];
+    let operator_secrets = ["test-cairn-operator-test-client-tls"; 3];
+    let external_secrets = ["orders-ca", "orders-operator", "orders-operator"];
+
+    // Chart, helm flags, and the namespace, Secrets and image that the probe must have.
     for (chart, more, namespace, secrets, image) in [
         (
             OPERATOR,
             ["--set", "replicas=1"],
             NAMESPACE,
-            &of_operator[..],
-            own,
+            &operator_secrets[..],
+            default_image,
         ),
         (
             OPERATOR,
             ["--set", "watchNamespaces={shop,orders}"],
             "shop",
-            &of_operator,
-            own,
+            &operator_secrets,
+            default_image,
         ),
         (
             CLUSTER,
             ["--set", "name=x"],
             NAMESPACE,
             &["x-client-tls"; 3],
-            own,
+            default_image,
         ),
         (
             CLUSTER,
             ["--set", "spec.tls.enabled=false"],
             NAMESPACE,
             &[],
-            own,
+            default_image,
         ),
         (
             CLUSTER,
-            ["--values", &given],
+            ["--values", &full_values],
             NAMESPACE,
-            &elsewhere,
-            mirrored,
+            &external_secrets,
+            mirrored_image,
         ),
-        (CLUSTER, ["--values", &zones], NAMESPACE, &elsewhere, own),
+        (
+            CLUSTER,
+            ["--values", &zones_values],
+            NAMESPACE,
+            &external_secrets,
+            default_image,
+        ),
     ] {
         let objects = render(chart, &more);
         let cluster = only(&objects, "EtcdCluster");
@@ -1026,12 +1087,13 @@ fn the_tests_of_the_charts_probe_the_service_of_their_cluster() {
         assert_eq!(container["args"][1], endpoint);
         assert_eq!(secrets_by_file(probe), secrets);
         assert!(text(container, "/image").starts_with(image));
-        let none = render(
+        let without_test = render(
             chart,
             &[&more[..], &["--set", "test.enabled=false"]].concat(),
         );
-        assert!(of_kind(&none, "Pod").is_empty());
+        assert!(of_kind(&without_test, "Pod").is_empty());
     }
+
     // The operator's helm test deletes the PVC of its cluster.
     let objects = render(OPERATOR, &[]);
     let cluster = only(&objects, "EtcdCluster");
@@ -1050,7 +1112,7 @@ fn notes(chart: &str, more: &[&str]) -> String {
 }
 
 #[test]
-fn the_operator_s_notes_hold_a_cluster_to_paste() {
+fn operator_notes_contain_valid_example_cluster() {
     let notes = notes(OPERATOR, &[]);
     let (_, pasted) = notes.split_once("<<'EOF'\n").unwrap();
     let (pasted, _) = pasted.split_once("\nEOF\n").unwrap();
@@ -1076,22 +1138,22 @@ fn the_operator_s_notes_hold_a_cluster_to_paste() {
 }
 
 #[test]
-fn the_operator_s_notes_name_a_namespace_that_it_watches() {
+fn operator_notes_use_watched_namespace() {
     let notes = notes(OPERATOR, &["--set", "watchNamespaces={shop,orders}"]);
-    for word in [
+    for expected in [
         "  namespace: shop\n",
         "kubectl -n shop get etcd my-etcd",
         "https://my-etcd-client.shop.svc:2379",
     ] {
-        assert!(notes.contains(word), "no {word:?} in: {notes}");
+        assert!(notes.contains(expected), "no {expected:?} in: {notes}");
     }
     assert!(!notes.contains("default"), "{notes}");
 }
 
 #[test]
-fn the_cluster_s_notes_say_how_to_put_and_what_stays() {
-    let kept = notes(CLUSTER, &[]);
-    for word in [
+fn cluster_notes_explain_access_and_retention() {
+    let default_notes = notes(CLUSTER, &[]);
+    for expected in [
         "kubectl -n etcd-system wait etcd/test --for=condition=Ready",
         "service/test-client 2379",
         "put greeting hello",
@@ -1101,25 +1163,37 @@ fn the_cluster_s_notes_say_how_to_put_and_what_stays() {
         "helm -n etcd-system test test",
         "keeps its disks",
     ] {
-        assert!(kept.contains(word), "no {word:?} in: {kept}");
+        assert!(
+            default_notes.contains(expected),
+            "no {expected:?} in: {default_notes}"
+        );
     }
+
     let plain = notes(CLUSTER, &["--set", "spec.tls.enabled=false"]);
     let address = "http://test-client.etcd-system.svc:2379";
     assert!(plain.contains(address), "{plain}");
+
     let given = format!("{CLUSTER}/ci/full-values.yaml");
     let given = notes(CLUSTER, &["--values", &given]);
-    for word in [
+    for expected in [
         "get secret orders-ca",
         "get secret orders-operator",
         "the CAs in the Secret orders-ca",
         "spec.networkPolicy.clientFrom must let that pod in",
         r#"patch etcd orders --type=merge --patch '{"spec":{"deletionProtection":false}}'"#,
     ] {
-        assert!(given.contains(word), "no {word:?} in: {given}");
+        assert!(given.contains(expected), "no {expected:?} in: {given}");
     }
     assert!(!given.contains("client-tls"), "{given}");
-    assert!(!kept.contains("clientFrom"), "{kept}");
-    assert!(!kept.contains("deletionProtection"), "{kept}");
-    let gone = notes(CLUSTER, &["--set", "spec.storage.retain.onDelete=Delete"]);
-    assert!(gone.contains("deletes the cluster and its data"), "{gone}");
+    assert!(!default_notes.contains("clientFrom"), "{default_notes}");
+    assert!(
+        !default_notes.contains("deletionProtection"),
+        "{default_notes}"
+    );
+
+    let deleting_notes = notes(CLUSTER, &["--set", "spec.storage.retain.onDelete=Delete"]);
+    assert!(
+        deleting_notes.contains("deletes the cluster and its data"),
+        "{deleting_notes}"
+    );
 }

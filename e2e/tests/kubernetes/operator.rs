@@ -49,7 +49,7 @@ const SCHEMA: &str = "cairn.dev/schema";
 struct Story {
     k8s: Kubernetes,
     /// The versions of the client Secrets that were copied into the tools pod, by cluster.
-    equipped: RefCell<BTreeMap<String, String>>,
+    copied_secret_versions: RefCell<BTreeMap<String, String>>,
     /// The working directory for commands from the documentation.
     desk: TempDir,
 }
@@ -58,8 +58,8 @@ struct Story {
 impl Story {
     fn begin() -> Self {
         Self {
-            k8s: Kubernetes::start(3, Store::wanted().unwrap()).unwrap(),
-            equipped: RefCell::default(),
+            k8s: Kubernetes::start(3, Store::from_env().unwrap()).unwrap(),
+            copied_secret_versions: RefCell::default(),
             desk: typed::desk(),
         }
     }
@@ -81,8 +81,9 @@ impl Story {
         let tools = k8s
             .load_image(&k8s::tools(&tool("etcdctl")).unwrap())
             .unwrap();
+
         let flags: String = flags.iter().map(|flag| format!(" '{flag}'")).collect();
-        let own: [(&str, &str); 3] = [
+        let replacements: [(&str, &str); 3] = [
             (OPERATOR_CHART, chart),
             ("REGISTRY", "cairn.test"),
             (
@@ -90,10 +91,16 @@ impl Story {
                 &format!("--wait --timeout=4m --set=replicas=2{flags}"),
             ),
         ];
-        self.typed("docs/start/kubernetes.md", "helm install cairn-operator", &own);
-        k8s.must(&["create", "namespace", NS]).unwrap();
+        self.typed(
+            "docs/start/kubernetes.md",
+            "helm install cairn-operator",
+            &replacements,
+        );
+
+        k8s.kubectl_ok(&["create", "namespace", NS]).unwrap();
         let enforce = "pod-security.kubernetes.io/enforce=restricted";
-        k8s.must(&["label", "namespace", NS, enforce]).unwrap();
+        k8s.kubectl_ok(&["label", "namespace", NS, enforce])
+            .unwrap();
         k8s.apply(&tools_pod(&tools, pod)).unwrap();
         k8s.wait_pod(NS, TOOLS, LIMIT).unwrap();
     }
@@ -112,7 +119,7 @@ impl Story {
 
     fn patch(&self, name: &str, patch: &str) {
         self.k8s
-            .must(&[
+            .kubectl_ok(&[
                 "patch",
                 "etcd",
                 name,
@@ -127,7 +134,7 @@ impl Story {
 
     fn annotate(&self, name: &str, annotation: &str) {
         self.k8s
-            .must(&["annotate", "etcd", name, "--namespace", NS, annotation])
+            .kubectl_ok(&["annotate", "etcd", name, "--namespace", NS, annotation])
             .unwrap();
     }
 
@@ -140,11 +147,17 @@ impl Story {
         });
     }
 
-    /// Waits until a cluster's status satisfies `is_so`. On timeout, prints the status and the operator's log.
-    fn wait_status(&self, name: &str, what: &str, limit: Duration, is_so: impl Fn(&Value) -> bool) {
+    /// Waits until a cluster's status satisfies `condition`. On timeout, prints the status and the operator's log.
+    fn wait_status(
+        &self,
+        name: &str,
+        what: &str,
+        limit: Duration,
+        condition: impl Fn(&Value) -> bool,
+    ) {
         let what = format!("{name}: {what}");
-        let look = || Ok(is_so(&self.status(name)).then_some(()));
-        let found = self.k8s.wait_for(&what, limit, look);
+        let poll = || Ok(condition(&self.status(name)).then_some(()));
+        let found = self.k8s.wait_for(&what, limit, poll);
         found.unwrap_or_else(|error| {
             panic!("{error:#}\n{}\n{}", self.status(name), self.operator_log())
         });
@@ -154,25 +167,26 @@ impl Story {
     fn wait_condition(&self, name: &str, kind: &str, value: &str) -> String {
         let what = format!("{name}: {kind}={value}");
         let mut last = Value::Null;
-        let found = self.k8s.wait_for(&what, LIMIT, || {
-            last = self.object(name);
-            let generation = &last["metadata"]["generation"];
-            let conditions = last["status"]["conditions"]
-                .as_array()
-                .cloned()
-                .unwrap_or_default();
-            Ok(conditions
-                .iter()
-                .find(|condition| {
-                    condition["type"] == kind
-                        && condition["status"] == value
-                        && condition["observedGeneration"] == *generation
-                })
-                .map(|condition| text(&condition["message"])))
-        });
-        found.unwrap_or_else(|error| {
-            panic!("{error:#}\n{}\n{}", last["status"], self.operator_log())
-        })
+        self.k8s
+            .wait_for(&what, LIMIT, || {
+                last = self.object(name);
+                let generation = &last["metadata"]["generation"];
+                let conditions = last["status"]["conditions"]
+                    .as_array()
+                    .cloned()
+                    .unwrap_or_default();
+                Ok(conditions
+                    .iter()
+                    .find(|condition| {
+                        condition["type"] == kind
+                            && condition["status"] == value
+                            && condition["observedGeneration"] == *generation
+                    })
+                    .map(|condition| text(&condition["message"])))
+            })
+            .unwrap_or_else(|error| {
+                panic!("{error:#}\n{}\n{}", last["status"], self.operator_log())
+            })
     }
 
     fn wait_ready(&self, name: &str, members: i64) {
@@ -192,55 +206,63 @@ impl Story {
     /// The operator's pods that are not terminating, by name. Excludes the pod of its helm test.
     fn operator_pods(&self) -> BTreeMap<String, Value> {
         let selector = format!("{OPERATOR_PODS},app.kubernetes.io/component=operator");
-        self.lasting(&[OPERATOR_NS, &selector])
+        self.live_pods(&[OPERATOR_NS, &selector])
     }
 
     fn operator_metrics(&self, pod: &str) -> String {
         // A new operator can take the Lease before the kubelet reports the address of its pod.
-        let address = self.k8s.wait_for("the address of the operator", LIMIT, || {
-            let pod = self.k8s.get(&["pod", pod, OPERATOR_NS])?;
-            Ok(pod["status"]["podIP"].as_str().map(str::to_owned))
-        });
-        let address = address.unwrap();
+        let address = self
+            .k8s
+            .wait_for("the address of the operator", LIMIT, || {
+                let pod = self.k8s.get(&["pod", pod, OPERATOR_NS])?;
+                Ok(pod["status"]["podIP"].as_str().map(str::to_owned))
+            })
+            .unwrap();
         self.shell(&format!("wget -q -O - http://{address}:8080/metrics"))
     }
 
     fn annotate_crd(&self, schema: &str) {
         let annotation = format!("{SCHEMA}={schema}");
         self.k8s
-            .must(&["annotate", "crd", CRD, "--overwrite", &annotation])
+            .kubectl_ok(&["annotate", "crd", CRD, "--overwrite", &annotation])
             .unwrap();
     }
 
     /// The number of PVCs with a cluster's UID.
-    fn claims(&self, uid: &str) -> usize {
+    fn count_pvcs(&self, uid: &str) -> usize {
         let selector = format!("cairn.dev/cluster-uid={uid}");
-        let found = self
-            .k8s
-            .get(&["pvc", "--namespace", NS, "--selector", &selector]);
-        found.unwrap()["items"].as_array().unwrap().len()
+        self.k8s
+            .get(&["pvc", "--namespace", NS, "--selector", &selector])
+            .unwrap()["items"]
+            .as_array()
+            .unwrap()
+            .len()
     }
 
     /// The members' pods that are not terminating, by name.
     fn pods(&self, cluster: &str) -> BTreeMap<String, Value> {
         let selector = format!("cairn.dev/cluster={cluster},app.kubernetes.io/component=member");
-        self.lasting(&["--namespace", NS, "--selector", &selector])
+        self.live_pods(&["--namespace", NS, "--selector", &selector])
     }
 
     /// Asserts that each pod of `db` is one of `before`, and that its container has not restarted.
     fn assert_not_restarted(&self, before: &BTreeMap<String, Value>) {
         let restarts = |pod: &Value| pod["status"]["containerStatuses"][0]["restartCount"].clone();
         for (name, pod) in self.pods("db") {
-            let (now, then) = (&pod, &before[&name]);
-            let same = uid(now) == uid(then) && restarts(now) == restarts(then);
-            assert!(same, "{name} was restarted");
+            let now = &pod;
+            let earlier = &before[&name];
+            let is_unchanged = uid(now) == uid(earlier) && restarts(now) == restarts(earlier);
+            assert!(is_unchanged, "{name} was restarted");
         }
     }
 
-    fn lasting(&self, which: &[&str]) -> BTreeMap<String, Value> {
-        let pods = self.k8s.get(&[&["pods"], which].concat()).unwrap();
-        let pods = pods["items"].as_array().unwrap().iter();
-        pods.filter(|pod| pod["metadata"]["deletionTimestamp"].is_null())
+    fn live_pods(&self, selector_args: &[&str]) -> BTreeMap<String, Value> {
+        let pods = self.k8s.get(&[&["pods"], selector_args].concat()).unwrap();
+        pods["items"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|pod| pod["metadata"]["deletionTimestamp"].is_null())
             .map(|pod| (text(&pod["metadata"]["name"]), pod.clone()))
             .collect()
     }
@@ -260,7 +282,7 @@ impl Story {
             .unwrap();
     }
 
-    fn a_follower(&self, cluster: &str) -> String {
+    fn any_follower(&self, cluster: &str) -> String {
         let status = self.status(cluster);
         let members = status["members"].as_array().unwrap().iter();
         let mut followers = members.filter(|member| member["role"] == "Voter");
@@ -268,16 +290,16 @@ impl Story {
     }
 
     fn member_ids(&self, cluster: &str) -> BTreeSet<String> {
-        let list = self.etcdctl(cluster, &["member", "list"]);
-        list.lines()
+        self.etcdctl(cluster, &["member", "list"])
+            .lines()
             .map(|line| line.split(',').next().unwrap().to_owned())
             .collect()
     }
 
     /// The path of a member's volume.
-    fn disk_of(&self, member: &str) -> String {
-        let claim = self.k8s.get(&["pvc", member, "--namespace", NS]).unwrap();
-        let volume = text(&claim["spec"]["volumeName"]);
+    fn volume_path(&self, member: &str) -> String {
+        let pvc = self.k8s.get(&["pvc", member, "--namespace", NS]).unwrap();
+        let volume = text(&pvc["spec"]["volumeName"]);
         let volume = self.k8s.get(&["pv", &volume]).unwrap();
         text(&volume["spec"]["local"]["path"])
     }
@@ -286,7 +308,7 @@ impl Story {
     fn restart(&self, member: &str) {
         let pod = format!("{member}-0");
         self.k8s
-            .must(&["delete", "pod", &pod, "--namespace", NS])
+            .kubectl_ok(&["delete", "pod", &pod, "--namespace", NS])
             .unwrap();
     }
 
@@ -315,16 +337,18 @@ impl Story {
             return vec![format!("--endpoints=http://{service}")];
         };
         let version = text(&secret["metadata"]["resourceVersion"]);
-        if self.equipped.borrow().get(cluster) != Some(&version) {
-            let files = secret["data"].as_object().unwrap().iter();
-            let files = files
-                .map(|(file, data)| format!("echo {} | base64 -d > {cluster}/{file}", text(data)));
-            let files: Vec<String> = files.collect();
+        if self.copied_secret_versions.borrow().get(cluster) != Some(&version) {
+            let files: Vec<String> = secret["data"]
+                .as_object()
+                .unwrap()
+                .iter()
+                .map(|(file, data)| format!("echo {} | base64 -d > {cluster}/{file}", text(data)))
+                .collect();
             self.shell(&format!(
                 "cd /tmp; mkdir -p {cluster}; {}",
                 files.join("; ")
             ));
-            self.equipped
+            self.copied_secret_versions
                 .borrow_mut()
                 .insert(cluster.to_owned(), version);
         }
@@ -337,24 +361,25 @@ impl Story {
     }
 
     /// Runs etcdctl in a pod, through the client Service. A connection may reach a pod that was just deleted.
-    fn etcdctl(&self, cluster: &str, words: &[&str]) -> String {
+    fn etcdctl(&self, cluster: &str, arguments: &[&str]) -> String {
         let flags = self.copy_client_files(cluster);
         let mut command = vec!["exec", "--namespace", NS, TOOLS, "--", "etcdctl"];
         command.extend(flags.iter().map(String::as_str));
         command.push("--command-timeout=20s");
-        command.extend(words);
-        let mut failed = String::new();
-        let answer = self.k8s.wait_for(&format!("etcdctl {words:?}"), LIMIT, || {
-            let output = self.k8s.kubectl(&command)?;
-            failed.clone_from(&output.stderr);
-            Ok(output.ok.then_some(output.stdout))
-        });
-        answer.unwrap_or_else(|error| panic!("{error:#}: {failed}"))
+        command.extend(arguments);
+        let mut last_error = String::new();
+        self.k8s
+            .wait_for(&format!("etcdctl {arguments:?}"), LIMIT, || {
+                let output = self.k8s.kubectl(&command)?;
+                last_error.clone_from(&output.stderr);
+                Ok(output.ok.then_some(output.stdout))
+            })
+            .unwrap_or_else(|error| panic!("{error:#}: {last_error}"))
     }
 
     fn shell(&self, script: &str) -> String {
         self.k8s
-            .must(&["exec", "--namespace", NS, TOOLS, "--", "sh", "-c", script])
+            .kubectl_ok(&["exec", "--namespace", NS, TOOLS, "--", "sh", "-c", script])
             .unwrap()
     }
 }

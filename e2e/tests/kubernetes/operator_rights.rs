@@ -29,16 +29,16 @@ use tokio::time::sleep;
 
 /// Timeout for any successful step on a busy machine.
 const LIMIT: Duration = Duration::from_secs(120);
-const STEP: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-async fn eventually<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
     let began = Instant::now();
     loop {
-        if let Some(found) = look().await {
+        if let Some(found) = poll().await {
             return found;
         }
         assert!(began.elapsed() < LIMIT, "{what}");
-        sleep(STEP).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -58,8 +58,8 @@ impl Cluster {
             .unwrap();
         let client = Client::try_from(config).unwrap();
         eventually("kube-apiserver is not ready", async || {
-            let asked = http::Request::get("/readyz").body(Vec::new()).unwrap();
-            client.request_text(asked).await.ok()
+            let request = http::Request::get("/readyz").body(Vec::new()).unwrap();
+            client.request_text(request).await.ok()
         })
         .await;
         Self { server, client }
@@ -69,15 +69,17 @@ impl Cluster {
         let what = format!("{path} takes no {object}");
         eventually(&what, async || {
             let body = serde_json::to_vec(&object).unwrap();
-            let request = http::Request::post(path).header("content-type", "application/json");
-            let request = request.body(body).unwrap();
+            let request = http::Request::post(path)
+                .header("content-type", "application/json")
+                .body(body)
+                .unwrap();
             self.client.request::<Value>(request).await.ok()
         })
         .await;
     }
 
     /// Installs the chart, and runs the operator with the chart's service account.
-    async fn operate(&self, folder: &Path, namespace: &str, values: &str) -> (Process, u16) {
+    async fn start_operator(&self, folder: &Path, namespace: &str, values: &str) -> (Process, u16) {
         let chart = root().join("charts/cairn-operator");
         let installed = Command::new(helm().unwrap())
             .args(["install", "cairn-operator", "--namespace", namespace])
@@ -87,8 +89,8 @@ impl Cluster {
             .env("HOME", folder)
             .output()
             .unwrap();
-        let found = String::from_utf8_lossy(&installed.stderr);
-        assert!(installed.status.success(), "{found}");
+        let errors = String::from_utf8_lossy(&installed.stderr);
+        assert!(installed.status.success(), "{errors}");
 
         let deployments: Api<Deployment> = Api::namespaced(self.client.clone(), namespace);
         let deployment = deployments.get("cairn-operator").await.unwrap();
@@ -102,11 +104,13 @@ impl Cluster {
         fs::write(&kubeconfig, config.to_string()).unwrap();
 
         let port = free_port();
-        let found = pod.containers[0].env.clone().unwrap();
-        let found = found
+        let variables = pod.containers[0]
+            .env
+            .clone()
+            .unwrap()
             .into_iter()
-            .filter_map(|set| Some((set.name, set.value?)));
-        let mut environment: Vec<(String, String)> = found.collect();
+            .filter_map(|variable| Some((variable.name, variable.value?)));
+        let mut environment: Vec<(String, String)> = variables.collect();
         environment.retain(|(name, _)| name != "CAIRN_METRICS_ADDRESS");
         environment.extend([
             (
@@ -122,11 +126,14 @@ impl Cluster {
             .collect();
         let program = Command::new(target_folder().join("cairn-operator"));
         let log = folder.join(format!("{namespace}.log"));
-        (Process::of::<&str>(program, &log, &[], &environment), port)
+        (
+            Process::spawn::<&str>(program, &log, &[], &environment),
+            port,
+        )
     }
 
     /// Creates an EtcdCluster.
-    async fn ask_for_etcd(&self, namespace: &str) {
+    async fn create_etcd_cluster(&self, namespace: &str) {
         let path = format!("/apis/cairn.dev/v1alpha1/namespaces/{namespace}/etcdclusters");
         let cluster = json!({
             "apiVersion": "cairn.dev/v1alpha1", "kind": "EtcdCluster",
@@ -139,65 +146,82 @@ impl Cluster {
     async fn wait_for_keys(&self, namespace: &str) {
         let maps: Api<ConfigMap> = Api::namespaced(self.client.clone(), namespace);
         eventually("the keys of ServiceAccounts are not copied", async || {
-            let map = maps.get_opt("db-access").await.unwrap()?;
-            map.data?.remove("kubernetes.jwks")
+            maps.get_opt("db-access")
+                .await
+                .unwrap()?
+                .data?
+                .remove("kubernetes.jwks")
         })
         .await;
     }
 
-    async fn sets(&self, namespace: &str) -> usize {
-        let sets: Api<StatefulSet> = Api::namespaced(self.client.clone(), namespace);
-        sets.list(&Default::default()).await.unwrap().items.len()
+    async fn count_stateful_sets(&self, namespace: &str) -> usize {
+        let stateful_sets: Api<StatefulSet> = Api::namespaced(self.client.clone(), namespace);
+        stateful_sets
+            .list(&Default::default())
+            .await
+            .unwrap()
+            .items
+            .len()
     }
 }
 
 /// Requests that were rejected for lack of permission.
-fn forbidden(port: u16) -> Vec<String> {
+fn forbidden_requests(port: u16) -> Vec<String> {
     let (_, metrics) = page(port, "/metrics").unwrap();
     assert!(
         metrics.contains("cairn_operator_api_requests_total"),
         "{metrics}"
     );
-    let refused = metrics.lines().filter(|line| line.contains("code=\"403\""));
-    refused.map(str::to_owned).collect()
+    metrics
+        .lines()
+        .filter(|line| line.contains("code=\"403\""))
+        .map(str::to_owned)
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_the_rights_of_its_chart_nothing_is_forbidden() {
+async fn chart_permissions_allow_every_request() {
     let folder = tempfile::tempdir().unwrap();
     let store = Server::start(Kind::Cairn, folder.path(), &[]);
     let cluster = Cluster::start(&folder.path().join("kubernetes"), &store).await;
     for name in ["everywhere", "named", "orders", "shop"] {
-        let space = json!({
+        let namespace = json!({
             "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name },
         });
-        cluster.create("/api/v1/namespaces", space).await;
+        cluster.create("/api/v1/namespaces", namespace).await;
     }
 
     let (mut first, port) = cluster
-        .operate(folder.path(), "everywhere", "replicas=1")
+        .start_operator(folder.path(), "everywhere", "replicas=1")
         .await;
     first.wait_for("acquired the lease");
-    cluster.ask_for_etcd("orders").await;
+    cluster.create_etcd_cluster("orders").await;
     let what = "no member is made with the ClusterRole";
     eventually(what, async || {
-        (cluster.sets("orders").await == 1).then_some(())
+        (cluster.count_stateful_sets("orders").await == 1).then_some(())
     })
     .await;
     cluster.wait_for_keys("orders").await;
-    assert_eq!(forbidden(port), Vec::<String>::new(), "{}", first.log());
+    assert_eq!(
+        forbidden_requests(port),
+        Vec::<String>::new(),
+        "{}",
+        first.log()
+    );
+
     // The series of a deleted cluster are removed. Otherwise its alerts would keep firing.
-    let shown = || {
+    let has_series = || {
         page(port, "/metrics")
             .unwrap()
             .1
             .contains("namespace=\"orders\"")
     };
-    assert!(shown());
+    assert!(has_series());
     let clusters = "/apis/cairn.dev/v1alpha1/namespaces/orders/etcdclusters/db";
     let delete = http::Request::delete(clusters).body(Vec::new()).unwrap();
     cluster.client.request::<Value>(delete).await.unwrap();
-    eventually("its series stay", async || (!shown()).then_some(())).await;
+    eventually("its series stay", async || (!has_series()).then_some(())).await;
     first.kill();
 
     // A second operator, which has permissions in one namespace and ignores the others. It works without the CRDs of
@@ -212,19 +236,25 @@ async fn with_the_rights_of_its_chart_nothing_is_forbidden() {
         })
         .await;
     }
+
     let values = "crds.enabled=false,watchNamespaces={shop}";
-    let (mut second, port) = cluster.operate(folder.path(), "named", values).await;
+    let (mut second, port) = cluster.start_operator(folder.path(), "named", values).await;
     second.wait_for("acquired the lease");
-    cluster.ask_for_etcd("named").await;
-    cluster.ask_for_etcd("shop").await;
+    cluster.create_etcd_cluster("named").await;
+    cluster.create_etcd_cluster("shop").await;
     let what = "no member is made with the Role";
     eventually(what, async || {
-        (cluster.sets("shop").await == 1).then_some(())
+        (cluster.count_stateful_sets("shop").await == 1).then_some(())
     })
     .await;
     cluster.wait_for_keys("shop").await;
-    assert_eq!(forbidden(port), Vec::<String>::new(), "{}", second.log());
-    assert_eq!(cluster.sets("named").await, 0);
+    assert_eq!(
+        forbidden_requests(port),
+        Vec::<String>::new(),
+        "{}",
+        second.log()
+    );
+    assert_eq!(cluster.count_stateful_sets("named").await, 0);
 }
 
 /// An attribute of a span, as text.
@@ -239,51 +269,60 @@ fn attribute_text(span: &Span, key: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reconciliations_are_traced_to_a_collector() {
+async fn reconciliations_are_traced_to_collector() {
     let folder = tempfile::tempdir().unwrap();
     let store = Server::start(Kind::Cairn, folder.path(), &[]);
     let cluster = Cluster::start(&folder.path().join("kubernetes"), &store).await;
-    let space =
+    let namespace =
         json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "traced" } });
-    cluster.create("/api/v1/namespaces", space).await;
+    cluster.create("/api/v1/namespaces", namespace).await;
     let port = free_port();
     let (collector, serving) = Collector::serve(port).await.unwrap();
     let values = format!("replicas=1,tracing.address=127.0.0.1:{port}");
-    let (mut operator, _) = cluster.operate(folder.path(), "traced", &values).await;
+    let (mut operator, _) = cluster
+        .start_operator(folder.path(), "traced", &values)
+        .await;
     operator.wait_for("acquired the lease");
-    cluster.ask_for_etcd("traced").await;
+    cluster.create_etcd_cluster("traced").await;
+
     eventually("no member is made", async || {
-        (cluster.sets("traced").await == 1).then_some(())
+        (cluster.count_stateful_sets("traced").await == 1).then_some(())
     })
     .await;
     // The operator flushes its last traces when it exits.
     operator.signal("TERM");
     assert!(operator.wait_end().success(), "{}", operator.log());
     serving.abort();
-    let scopes = collector.take().into_iter().flat_map(|of| of.scope_spans);
+    let scopes = collector
+        .take()
+        .into_iter()
+        .flat_map(|resource| resource.scope_spans);
     let spans: Vec<Span> = scopes.flat_map(|scope| scope.spans).collect();
-    let outer = |span: &Span| {
-        let mut all = spans.iter();
-        all.find(|outer| outer.span_id == span.parent_span_id)
+    let parent_of = |span: &Span| {
+        spans
+            .iter()
+            .find(|parent| parent.span_id == span.parent_span_id)
             .unwrap_or_else(|| panic!("{span:?} is part of nothing"))
     };
 
     let path = "/apis/apps/v1/namespaces/traced/statefulsets";
-    let created = |span: &&Span| span.name == "POST" && attribute_text(span, "url.path") == path;
-    let request = spans.iter().find(created).unwrap();
+    let is_creation =
+        |span: &&Span| span.name == "POST" && attribute_text(span, "url.path") == path;
+    let request = spans.iter().find(is_creation).unwrap();
     assert_eq!(attribute_text(request, "http.response.status_code"), "201");
-    let step = outer(request);
+    let step = parent_of(request);
     assert_eq!(step.name, "CreateSet");
-    let whole = outer(step);
-    assert_eq!(whole.name, "reconcile");
-    assert_eq!(attribute_text(whole, "cairn.cluster"), "db");
+    let reconciliation = parent_of(step);
+    assert_eq!(reconciliation.name, "reconcile");
+    assert_eq!(attribute_text(reconciliation, "cairn.cluster"), "db");
+
     // The log uses the same name for the operation.
     let log = operator.log();
     let mut lines = log
         .lines()
         .map(|line| serde_json::from_str::<Value>(line).unwrap());
-    let done = lines.find(|line| line["message"] == "done" && line["step"] == "CreateSet");
+    let log_line = lines.find(|line| line["message"] == "done" && line["step"] == "CreateSet");
     let operation = attribute_text(step, "cairn.operation");
-    assert_eq!(done.unwrap()["span"]["operation"], operation);
+    assert_eq!(log_line.unwrap()["span"]["operation"], operation);
     assert!(!operation.is_empty());
 }

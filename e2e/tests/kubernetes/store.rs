@@ -127,27 +127,27 @@ spec:
 
 #[test]
 #[ignore = "three minutes on a whole Kubernetes: make full SHARD=kubernetes"]
-fn everyday_life_on_three_nodes() {
-    let killed = kill_a_supervisor();
+fn kubernetes_runs_workloads_on_cairn() {
+    let leftovers = kill_starting_supervisor();
     let began = Instant::now();
-    let kubernetes = Kubernetes::start(3, Store::wanted().unwrap()).unwrap();
+    let kubernetes = Kubernetes::start(3, Store::from_env().unwrap()).unwrap();
     println!("up after {:.1} s", began.elapsed().as_secs_f32());
-    for trace in killed {
-        assert!(!trace.exists(), "{} was not swept", trace.display());
+    for path in leftovers {
+        assert!(!path.exists(), "{} was not swept", path.display());
     }
-    story(&kubernetes).unwrap();
+    run_scenarios(&kubernetes).unwrap();
     let traces = kubernetes.traces().unwrap();
-    for trace in &traces {
-        assert!(trace.exists(), "{} is no trace", trace.display());
+    for path in &traces {
+        assert!(path.exists(), "{} is no trace", path.display());
     }
     drop(kubernetes);
-    for trace in &traces {
-        assert!(!trace.exists(), "{} is left", trace.display());
+    for path in &traces {
+        assert!(!path.exists(), "{} is left", path.display());
     }
     println!("all of it took {:.1} s", began.elapsed().as_secs_f32());
 }
 
-fn story(kubernetes: &Kubernetes) -> Result<()> {
+fn run_scenarios(kubernetes: &Kubernetes) -> Result<()> {
     for number in 1..=3 {
         ensure!(kubernetes.node_ready(number)?, "node {number} is not ready");
     }
@@ -159,26 +159,26 @@ fn story(kubernetes: &Kubernetes) -> Result<()> {
     kubernetes.apply(&objects)?;
     wait_pods(kubernetes)?;
     kubernetes.wait_pod("proof", "tools", LIMIT)?;
-    step("three pods with volumes are ready");
+    report_step("three pods with volumes are ready");
 
-    security(kubernetes)?;
-    step("a privileged pod is refused");
-    names(kubernetes)?;
-    step("names and services lead to the pods");
-    a_deleted_pod_keeps_its_data(kubernetes)?;
-    step("a deleted pod came back with its data");
-    a_manifest_of_kubeadm_runs_cairn(kubernetes)?;
-    step("a manifest that names etcd runs Cairn");
-    evictions(kubernetes)?;
-    step("a disruption budget is kept");
-    a_node_crashes(kubernetes)?;
-    step("a node crashed and returned with its data");
-    volumes_are_used_again(kubernetes)?;
-    step("volumes without a claim are empty and available");
+    check_pod_security(kubernetes)?;
+    report_step("a privileged pod is refused");
+    check_dns_and_services(kubernetes)?;
+    report_step("names and services lead to the pods");
+    check_deleted_pod_keeps_data(kubernetes)?;
+    report_step("a deleted pod came back with its data");
+    check_kubeadm_manifest(kubernetes)?;
+    report_step("a manifest that names etcd runs Cairn");
+    check_disruption_budget(kubernetes)?;
+    report_step("a disruption budget is kept");
+    check_node_crash(kubernetes)?;
+    report_step("a node crashed and returned with its data");
+    check_volume_recycling(kubernetes)?;
+    report_step("volumes without a claim are empty and available");
     Ok(())
 }
 
-fn step(done: &str) {
+fn report_step(done: &str) {
     println!("{done}");
 }
 
@@ -189,19 +189,19 @@ fn wait_pods(kubernetes: &Kubernetes) -> Result<()> {
     Ok(())
 }
 
-fn pod(kubernetes: &Kubernetes, name: &str, field: &str) -> Result<String> {
+fn pod_field(kubernetes: &Kubernetes, name: &str, field: &str) -> Result<String> {
     let path = format!("jsonpath={{{field}}}");
-    kubernetes.must(&["get", "pod", "--namespace=proof", name, "--output", &path])
+    kubernetes.kubectl_ok(&["get", "pod", "--namespace=proof", name, "--output", &path])
 }
 
 /// Runs a shell command in a pod.
-fn shell(kubernetes: &Kubernetes, pod: &str, words: &str) -> Result<String> {
-    let command = ["--", "/bin/sh", "-c", words];
-    let place = ["exec", "--namespace=proof", pod];
-    kubernetes.must(&[&place[..], &command].concat())
+fn shell(kubernetes: &Kubernetes, pod: &str, script: &str) -> Result<String> {
+    let command = ["--", "/bin/sh", "-c", script];
+    let exec = ["exec", "--namespace=proof", pod];
+    kubernetes.kubectl_ok(&[&exec[..], &command].concat())
 }
 
-fn security(kubernetes: &Kubernetes) -> Result<()> {
+fn check_pod_security(kubernetes: &Kubernetes) -> Result<()> {
     let refused = kubernetes.apply(PRIVILEGED).unwrap_err().to_string();
     ensure!(refused.contains("violates PodSecurity"), "{refused}");
     let identity = shell(kubernetes, "web-0", "id -u; touch /x 2>&1 || true")?;
@@ -212,35 +212,39 @@ fn security(kubernetes: &Kubernetes) -> Result<()> {
     Ok(())
 }
 
-fn names(kubernetes: &Kubernetes) -> Result<()> {
+fn check_dns_and_services(kubernetes: &Kubernetes) -> Result<()> {
     let nodes: BTreeSet<String> = PODS
         .iter()
-        .map(|name| pod(kubernetes, name, ".spec.nodeName"))
+        .map(|name| pod_field(kubernetes, name, ".spec.nodeName"))
         .collect::<Result<_>>()?;
     ensure!(nodes.len() == 3, "not one on each node: {nodes:?}");
     for name in PODS {
-        let address = pod(kubernetes, name, ".status.podIP")?;
-        let full = format!("{name}.web.proof.svc.cluster.local");
+        let address = pod_field(kubernetes, name, ".status.podIP")?;
+        let host_name = format!("{name}.web.proof.svc.cluster.local");
         // CoreDNS learns about a pod a moment later than other components.
-        kubernetes.wait_for(&full, LIMIT, || {
-            let found = shell(kubernetes, "tools", &format!("nslookup {full} || true"))?;
+        kubernetes.wait_for(&host_name, LIMIT, || {
+            let found = shell(
+                kubernetes,
+                "tools",
+                &format!("nslookup {host_name} || true"),
+            )?;
             Ok(found.contains(&address).then_some(()))
         })?;
-        let ask = |host: &str| format!("printf 'GET /name HTTP/1.0\\r\\n\\r\\n' | nc {host}");
-        let own = shell(kubernetes, "tools", &ask(&format!("{full} 8080")))?;
-        ensure!(own.trim_end().ends_with(name), "{name}: {own}");
-        let any = shell(kubernetes, "tools", &ask("client 80"))?;
-        ensure!(any.contains("web-"), "the service: {any}");
+        let http_get = |host: &str| format!("printf 'GET /name HTTP/1.0\\r\\n\\r\\n' | nc {host}");
+        let from_pod = shell(kubernetes, "tools", &http_get(&format!("{host_name} 8080")))?;
+        ensure!(from_pod.trim_end().ends_with(name), "{name}: {from_pod}");
+        let from_service = shell(kubernetes, "tools", &http_get("client 80"))?;
+        ensure!(from_service.contains("web-"), "the service: {from_service}");
     }
     Ok(())
 }
 
-fn a_deleted_pod_keeps_its_data(kubernetes: &Kubernetes) -> Result<()> {
+fn check_deleted_pod_keeps_data(kubernetes: &Kubernetes) -> Result<()> {
     shell(kubernetes, "web-0", "echo kept > /data/more")?;
-    let before = pod(kubernetes, "web-0", ".metadata.uid")?;
-    kubernetes.must(&["delete", "pod", "--namespace=proof", "web-0"])?;
+    let before = pod_field(kubernetes, "web-0", ".metadata.uid")?;
+    kubernetes.kubectl_ok(&["delete", "pod", "--namespace=proof", "web-0"])?;
     kubernetes.wait_pod("proof", "web-0", LIMIT)?;
-    let after = pod(kubernetes, "web-0", ".metadata.uid")?;
+    let after = pod_field(kubernetes, "web-0", ".metadata.uid")?;
     ensure!(before != after, "the pod is still the same");
     let data = shell(kubernetes, "web-0", "cat /data/name /data/more")?;
     ensure!(data == "web-0\nkept\n", "{data}");
@@ -248,7 +252,7 @@ fn a_deleted_pod_keeps_its_data(kubernetes: &Kubernetes) -> Result<()> {
 }
 
 /// Only the image name differs from etcd's manifest: root owns the folder, and probes call etcdctl.
-fn a_manifest_of_kubeadm_runs_cairn(kubernetes: &Kubernetes) -> Result<()> {
+fn check_kubeadm_manifest(kubernetes: &Kubernetes) -> Result<()> {
     let image = kubernetes.load_image(&k8s::cairn(&e2e::programs().join("cairn"))?)?;
     let folder = tempfile::tempdir()?;
     let manifest = MANIFEST
@@ -257,17 +261,17 @@ fn a_manifest_of_kubeadm_runs_cairn(kubernetes: &Kubernetes) -> Result<()> {
     kubernetes.apply(&manifest)?;
     kubernetes.wait_pod("kube-system", "etcd", LIMIT)?;
     let exec = ["exec", "--namespace=kube-system", "etcd", "--", "etcdctl"];
-    let healthy = kubernetes.must(&[&exec[..], &["endpoint", "health"]].concat())?;
+    let healthy = kubernetes.kubectl_ok(&[&exec[..], &["endpoint", "health"]].concat())?;
     ensure!(healthy.contains("is healthy"), "{healthy}");
     let data = folder.path().join("member");
     ensure!(data.exists(), "its data is not in {}", data.display());
-    kubernetes.must(&["delete", "pod", "--namespace=kube-system", "etcd"])?;
+    kubernetes.kubectl_ok(&["delete", "pod", "--namespace=kube-system", "etcd"])?;
     Ok(())
 }
 
-fn evictions(kubernetes: &Kubernetes) -> Result<()> {
+fn check_disruption_budget(kubernetes: &Kubernetes) -> Result<()> {
     // Each eviction is refused while the disruption budget does not allow it.
-    let node = pod(kubernetes, "web-1", ".spec.nodeName")?;
+    let node = pod_field(kubernetes, "web-1", ".spec.nodeName")?;
     let drain = [
         "drain",
         &node,
@@ -282,10 +286,10 @@ fn evictions(kubernetes: &Kubernetes) -> Result<()> {
         "{}",
         refused.stderr
     );
-    let before = pod(kubernetes, "web-1", ".metadata.uid")?;
+    let before = pod_field(kubernetes, "web-1", ".metadata.uid")?;
 
     let allow = r#"{"spec": {"maxUnavailable": 1}}"#;
-    kubernetes.must(&["patch", "pdb", "web", "--namespace=proof", "--patch", allow])?;
+    kubernetes.kubectl_ok(&["patch", "pdb", "web", "--namespace=proof", "--patch", allow])?;
     let drain = [
         "drain",
         &node,
@@ -293,44 +297,44 @@ fn evictions(kubernetes: &Kubernetes) -> Result<()> {
         "--force",
         "--timeout=60s",
     ];
-    kubernetes.must(&drain)?;
+    kubernetes.kubectl_ok(&drain)?;
     // Its volume binds it to this node.
-    kubernetes.must(&["uncordon", &node])?;
+    kubernetes.kubectl_ok(&["uncordon", &node])?;
     kubernetes.wait_pod("proof", "web-1", LIMIT)?;
-    let after = pod(kubernetes, "web-1", ".metadata.uid")?;
+    let after = pod_field(kubernetes, "web-1", ".metadata.uid")?;
     ensure!(before != after, "the pod was not evicted");
     Ok(())
 }
 
-fn a_node_crashes(kubernetes: &Kubernetes) -> Result<()> {
-    let node = pod(kubernetes, "web-2", ".spec.nodeName")?;
+fn check_node_crash(kubernetes: &Kubernetes) -> Result<()> {
+    let node = pod_field(kubernetes, "web-2", ".spec.nodeName")?;
     let number: usize = node.trim_start_matches("node-").parse()?;
     let restarts = ".status.containerStatuses[0].restartCount";
-    let before: u32 = pod(kubernetes, "web-2", restarts)?.parse()?;
+    let before: u32 = pod_field(kubernetes, "web-2", restarts)?.parse()?;
     kubernetes.crash_node(number)?;
     kubernetes.wait_for("the node to be missed", LIMIT, || {
         Ok((!kubernetes.node_ready(number)?).then_some(()))
     })?;
     let path = "jsonpath={.status.conditions[?(@.type==\"Ready\")].status}";
     kubernetes.wait_for("its pod to be missed", LIMIT, || {
-        let asked = ["get", "pod", "--namespace=proof", "web-2", "--output", path];
-        Ok((kubernetes.must(&asked)? == "False").then_some(()))
+        let arguments = ["get", "pod", "--namespace=proof", "web-2", "--output", path];
+        Ok((kubernetes.kubectl_ok(&arguments)? == "False").then_some(()))
     })?;
     kubernetes.return_node(number)?;
     kubernetes.wait_for("the node to return", LIMIT, || {
         Ok(kubernetes.node_ready(number)?.then_some(()))
     })?;
     wait_pods(kubernetes)?;
-    let after: u32 = pod(kubernetes, "web-2", restarts)?.parse()?;
+    let after: u32 = pod_field(kubernetes, "web-2", restarts)?.parse()?;
     ensure!(after > before, "its container survived a crash");
     let data = shell(kubernetes, "web-2", "cat /data/name")?;
     ensure!(data == "web-2\n", "{data}");
     Ok(())
 }
 
-fn volumes_are_used_again(kubernetes: &Kubernetes) -> Result<()> {
-    let claim = kubernetes.get(&["pvc", "--namespace=proof", "data-web-0"])?;
-    let name = claim["spec"]["volumeName"].as_str().context("no volume")?;
+fn check_volume_recycling(kubernetes: &Kubernetes) -> Result<()> {
+    let pvc = kubernetes.get(&["pvc", "--namespace=proof", "data-web-0"])?;
+    let name = pvc["spec"]["volumeName"].as_str().context("no volume")?;
     let volume = kubernetes.get(&["pv", name])?;
     let folder = volume["spec"]["local"]["path"]
         .as_str()
@@ -339,16 +343,18 @@ fn volumes_are_used_again(kubernetes: &Kubernetes) -> Result<()> {
         Path::new(folder).join("more").exists(),
         "{folder} is not its volume"
     );
-    kubernetes.must(&["delete", "statefulset", "--namespace=proof", "web"])?;
-    kubernetes.must(&["delete", "pvc", "--namespace=proof", "--all"])?;
+    kubernetes.kubectl_ok(&["delete", "statefulset", "--namespace=proof", "web"])?;
+    kubernetes.kubectl_ok(&["delete", "pvc", "--namespace=proof", "--all"])?;
     kubernetes.wait_for("the volumes", LIMIT, || {
         let path = "jsonpath={.items[*].status.phase}";
-        let phases = kubernetes.must(&["get", "pv", "--output", path])?;
-        let mut phases = phases.split_whitespace();
-        Ok(phases.all(|phase| phase == "Available").then_some(()))
+        let phases = kubernetes.kubectl_ok(&["get", "pv", "--output", path])?;
+        Ok(phases
+            .split_whitespace()
+            .all(|phase| phase == "Available")
+            .then_some(()))
     })?;
-    let left = fs::read_dir(folder)?.count();
-    ensure!(left == 0, "{left} files are left in {folder}");
+    let file_count = fs::read_dir(folder)?.count();
+    ensure!(file_count == 0, "{file_count} files are left in {folder}");
     Ok(())
 }
 
@@ -358,7 +364,7 @@ fn program() -> &'static str {
 
 /// Kills the supervisor of a starting instance, and with it all its processes. Returns the paths of its files, which
 /// the next instance removes at its start.
-fn kill_a_supervisor() -> Vec<PathBuf> {
+fn kill_starting_supervisor() -> Vec<PathBuf> {
     k8s::kubernetes(Store::Cairn).unwrap();
     let folder = tempfile::Builder::new()
         .prefix("cairn-k8s-")
@@ -378,23 +384,25 @@ fn kill_a_supervisor() -> Vec<PathBuf> {
         .stdin(Stdio::piped())
         .spawn()
         .unwrap();
+
     let began = Instant::now();
-    let store = loop {
+    let store_pid = loop {
         assert!(began.elapsed() < LIMIT, "no store was started");
         assert!(supervisor.try_wait().unwrap().is_none(), "it ended");
         let running = layout.node_running(1).exists();
-        if let (true, Some(pid)) = (running, process_of(&folder.join("store"))) {
+        if let (true, Some(pid)) = (running, pid_with_data_dir(&folder.join("store"))) {
             break pid;
         }
         thread::sleep(Duration::from_millis(50));
     };
+
     let traces = layout.traces().unwrap();
     supervisor.kill().unwrap();
     supervisor.wait().unwrap();
-    while Path::new(&format!("/proc/{store}")).exists() {
+    while Path::new(&format!("/proc/{store_pid}")).exists() {
         assert!(
             began.elapsed() < LIMIT,
-            "process {store} outlived its supervisor"
+            "process {store_pid} outlived its supervisor"
         );
         thread::sleep(Duration::from_millis(50));
     }
@@ -409,36 +417,38 @@ fn kill_a_supervisor() -> Vec<PathBuf> {
 }
 
 /// The process that was started with a data folder.
-fn process_of(data: &Path) -> Option<u32> {
+fn pid_with_data_dir(data: &Path) -> Option<u32> {
     let flag = format!("--data-dir={}", data.display());
-    let all = fs::read_dir("/proc").unwrap();
-    all.filter_map(|entry| entry.unwrap().file_name().to_str()?.parse().ok())
+    fs::read_dir("/proc")
+        .unwrap()
+        .filter_map(|entry| entry.unwrap().file_name().to_str()?.parse().ok())
         .find(|pid: &u32| {
-            let words = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            words
+            fs::read(format!("/proc/{pid}/cmdline"))
+                .unwrap_or_default()
                 .split(|&byte| byte == 0)
-                .any(|word| word == flag.as_bytes())
+                .any(|argument| argument == flag.as_bytes())
         })
 }
 
-fn complaint(command: &mut Command) -> String {
+fn error_output(command: &mut Command) -> String {
     let output = command.stdin(Stdio::null()).output().unwrap();
     assert!(!output.status.success(), "{command:?} succeeded");
     String::from_utf8(output.stderr).unwrap()
 }
 
 #[test]
-fn usage_errors_say_what_to_do() {
+fn usage_errors_explain_remedy() {
     let home = tempfile::tempdir().unwrap();
     let k8s = || {
         let mut command = Command::new(program());
         command.env("XDG_CACHE_HOME", home.path());
         command
     };
-    let not_running = complaint(k8s().args(["kubectl", "get", "nodes"]));
+    let not_running = error_output(k8s().args(["kubectl", "get", "nodes"]));
     assert!(not_running.contains("make k8s-up"), "{not_running}");
-    let even = complaint(k8s().args(["up", "--nodes=2"]));
+    let even = error_output(k8s().args(["up", "--nodes=2"]));
     assert!(even.contains("use 1 or 3"), "{even}");
+
     let folder = format!("/tmp/{}", "long".repeat(40));
     let supervise = [
         "supervise",
@@ -447,8 +457,9 @@ fn usage_errors_say_what_to_do() {
         "--logs=/dev/null",
         "--dir",
     ];
-    let long = complaint(k8s().args(supervise).arg(folder));
+    let long = error_output(k8s().args(supervise).arg(folder));
     assert!(long.contains("choose a shorter folder"), "{long}");
+
     // Other users may have no access to cargo's target folder.
     fs::set_permissions(home.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let copy = home.path().join("k8s");
@@ -456,12 +467,12 @@ fn usage_errors_say_what_to_do() {
     let mut user = Command::new("setpriv");
     user.args(["--reuid=65534", "--clear-groups"]).arg(copy);
     user.args(supervise).arg(home.path().join("x"));
-    let no_root = complaint(&mut user);
+    let no_root = error_output(&mut user);
     assert!(no_root.contains("run it as root"), "{no_root}");
 }
 
 #[test]
-fn only_one_runs_for_a_user() {
+fn second_kubernetes_of_user_is_refused() {
     let home = tempfile::tempdir().unwrap();
     let folder = home.path().join("cairn/k8s");
     fs::create_dir_all(&folder).unwrap();
@@ -470,6 +481,6 @@ fn only_one_runs_for_a_user() {
     let mut up = Command::new(program());
     up.args(["up", "--nodes=1"])
         .env("XDG_CACHE_HOME", home.path());
-    let second = complaint(&mut up);
+    let second = error_output(&mut up);
     assert!(second.contains("running already"), "{second}");
 }

@@ -21,18 +21,18 @@ use prost_reflect::DescriptorPool;
 use tables::{CLIENTS, COMMANDS, ENDPOINT_TESTS, METRICS, PATHS, RPCS, Test};
 
 /// The maximum number of test files that the page lists for one flag.
-const SHOWN: usize = 3;
+const MAX_FILES_PER_FLAG: usize = 3;
 /// Files that use many flags only for their setup. They are listed only if no other file has the flag.
-const SET_UP: [&str; 3] = ["guard", "charts", "operator"];
+const SETUP_FILES: [&str; 3] = ["guard", "charts", "operator"];
 
 /// Files whose flags mostly belong to a sub-command and only share their names with server flags.
-const OF_COMMANDS: [&str; 4] = ["backups", "grpc_proxy", "key_commands", "snapshot_files"];
+const SUB_COMMAND_FILES: [&str; 4] = ["backups", "grpc_proxy", "key_commands", "snapshot_files"];
 
 /// The sources of the tests, by the name of the file or folder.
 fn sources() -> BTreeMap<String, String> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
     let mut sources = BTreeMap::new();
-    for path in below(&folder) {
+    for path in rust_files_below(&folder) {
         let relative = path.strip_prefix(&folder).unwrap();
         // `backups` is one subject. The other folders hold several.
         let depth = usize::from(!relative.starts_with("backups"));
@@ -50,13 +50,13 @@ fn sources() -> BTreeMap<String, String> {
     sources
 }
 
-fn below(folder: &Path) -> Vec<PathBuf> {
+fn rust_files_below(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            found.extend(below(&path));
-        } else if path.extension().is_some_and(|of| of == "rs") {
+            found.extend(rust_files_below(&path));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
             found.push(path);
         }
     }
@@ -65,7 +65,7 @@ fn below(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// Whether a test function of this name exists.
-fn exists(sources: &BTreeMap<String, String>, (file, name): Test) -> bool {
+fn has_test(sources: &BTreeMap<String, String>, (file, name): Test) -> bool {
     let Some(text) = sources.get(file) else {
         return false;
     };
@@ -74,82 +74,106 @@ fn exists(sources: &BTreeMap<String, String>, (file, name): Test) -> bool {
         return false;
     };
     // The attribute is on the line above `fn`.
-    let mut last = before.lines().rev().take(2);
-    last.any(|line| line.starts_with("#[test]") || line.starts_with("#[tokio::test"))
+    before
+        .lines()
+        .rev()
+        .take(2)
+        .any(|line| line.starts_with("#[test]") || line.starts_with("#[tokio::test"))
 }
 
-fn named((file, name): Test) -> String {
+fn format_test((file, name): Test) -> String {
     format!("`{file}::{name}`")
 }
 
 /// The test for a name, by the longest matching prefix in the table.
-fn shown_by(table: &[(&str, Test)], name: &str, separator: &str) -> Option<Test> {
-    let fits = |of: &str| name == of || name.starts_with(&format!("{of}{separator}"));
-    table.iter().find(|(of, _)| fits(of)).map(|(_, test)| *test)
+fn find_test(table: &[(&str, Test)], name: &str, separator: &str) -> Option<Test> {
+    let matches_name =
+        |prefix: &str| name == prefix || name.starts_with(&format!("{prefix}{separator}"));
+    table
+        .iter()
+        .find(|(prefix, _)| matches_name(prefix))
+        .map(|(_, test)| *test)
 }
 
 /// The test files that use a flag.
 fn files_with<'a>(sources: &'a BTreeMap<String, String>, flag: &Flag) -> Vec<&'a str> {
-    let ends = |c: char| !(c.is_ascii_alphanumeric() || c == '-');
-    let gives = |text: &str| {
+    let ends_flag = |c: char| !(c.is_ascii_alphanumeric() || c == '-');
+    let uses_flag = |text: &str| {
         ["--", "\""].into_iter().any(|before| {
             let word = format!("{before}{}", flag.name);
             text.match_indices(&word)
-                .any(|(at, _)| text[at + word.len()..].starts_with(ends))
+                .any(|(offset, _)| text[offset + word.len()..].starts_with(ends_flag))
         })
     };
-    let files = sources.iter().filter(|(_, text)| gives(text));
-    let files = files.map(|(file, _)| file.as_str());
-    let files = files.filter(|file| !OF_COMMANDS.contains(file));
-    let (set_up, others): (Vec<&str>, Vec<&str>) = files.partition(|file| SET_UP.contains(file));
-    if others.is_empty() { set_up } else { others }
+    let files = sources
+        .iter()
+        .filter(|(_, text)| uses_flag(text))
+        .map(|(file, _)| file.as_str())
+        .filter(|file| !SUB_COMMAND_FILES.contains(file));
+    let (setup_files, others): (Vec<&str>, Vec<&str>) =
+        files.partition(|file| SETUP_FILES.contains(file));
+    if others.is_empty() {
+        setup_files
+    } else {
+        others
+    }
 }
 
-fn rpcs(page: &mut String, sources: &BTreeMap<String, String>) {
+fn write_rpcs(page: &mut String, sources: &BTreeMap<String, String>) {
     let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap();
-    *page += "## RPCs\n\n| method | shown by |\n|---|---|\n";
+    *page += "## RPCs\n\n| method | test |\n|---|---|\n";
     for service in pool.services() {
         for method in service.methods() {
             let name = method.full_name();
-            let test = shown_by(RPCS, name, ".");
-            let test = test.unwrap_or_else(|| panic!("no test shows {name}: see tables.rs"));
-            assert!(exists(sources, test), "{name}: there is no test {test:?}");
-            let _ = writeln!(page, "| `{name}` | {} |", named(test));
+            let test = find_test(RPCS, name, ".")
+                .unwrap_or_else(|| panic!("no test shows {name}: see tables.rs"));
+            assert!(has_test(sources, test), "{name}: there is no test {test:?}");
+            let _ = writeln!(page, "| `{name}` | {} |", format_test(test));
         }
     }
-    for (of, _) in RPCS {
+    for (name, _) in RPCS {
         let known = pool.services().any(|service| {
             let mut methods = service.methods();
-            service.full_name() == *of || methods.any(|method| method.full_name() == *of)
+            service.full_name() == *name || methods.any(|method| method.full_name() == *name)
         });
-        assert!(known, "{of} is no method of etcd's");
+        assert!(known, "{name} is not a method of etcd");
     }
 }
 
-fn paths(page: &mut String, sources: &BTreeMap<String, String>) {
-    *page += "\n## REST paths\n\n| path | method | shown by |\n|---|---|---|\n";
+fn write_rest_paths(page: &mut String, sources: &BTreeMap<String, String>) {
+    *page += "\n## REST paths\n\n| path | method | test |\n|---|---|---|\n";
     for (path, method) in rest::PATHS {
-        let test = PATHS.iter().find(|(of, _)| path.starts_with(of));
-        let test = test.unwrap_or_else(|| panic!("no test shows {path}: see tables.rs"));
-        assert!(exists(sources, test.1), "{path}: there is no {:?}", test.1);
-        let text = &sources[test.1.0];
-        let asked = format!("\"{path}\"");
+        let test = PATHS
+            .iter()
+            .find(|(prefix, _)| path.starts_with(prefix))
+            .unwrap_or_else(|| panic!("no test shows {path}: see tables.rs"));
         assert!(
-            text.contains(&asked),
+            has_test(sources, test.1),
+            "{path}: there is no {:?}",
+            test.1
+        );
+        let text = &sources[test.1.0];
+        let quoted = format!("\"{path}\"");
+        assert!(
+            text.contains(&quoted),
             "{path}: {} does not ask for it",
             test.1.0
         );
-        let _ = writeln!(page, "| `{path}` | `{method}` | {} |", named(test.1));
+        let _ = writeln!(page, "| `{path}` | `{method}` | {} |", format_test(test.1));
     }
-    *page += "\n## Other endpoints\n\n| path | shown by |\n|---|---|\n";
+
+    *page += "\n## Other endpoints\n\n| path | test |\n|---|---|\n";
     for (path, test) in ENDPOINT_TESTS {
-        assert!(exists(sources, *test), "{path}: there is no test {test:?}");
+        assert!(
+            has_test(sources, *test),
+            "{path}: there is no test {test:?}"
+        );
         assert!(sources[test.0].contains(path), "{path} in {test:?}");
-        let _ = writeln!(page, "| `{path}` | {} |", named(*test));
+        let _ = writeln!(page, "| `{path}` | {} |", format_test(*test));
     }
 }
 
-fn flags(page: &mut String, sources: &BTreeMap<String, String>) {
+fn write_flags(page: &mut String, sources: &BTreeMap<String, String>) {
     *page += "\n## Flags\n\nAll are read as etcd reads them, from the command line, the environment \
               and the config file, and checked in the tests of the crate `config`. The last column \
               names files of tests that run a server with the flag set.\n\n\
@@ -166,7 +190,7 @@ fn flags(page: &mut String, sources: &BTreeMap<String, String>) {
         };
         let files: Vec<String> = files
             .into_iter()
-            .take(SHOWN)
+            .take(MAX_FILES_PER_FLAG)
             .map(|file| format!("`{file}`"))
             .collect();
         let shown = match (flag.effect, files.is_empty()) {
@@ -177,61 +201,65 @@ fn flags(page: &mut String, sources: &BTreeMap<String, String>) {
     }
 }
 
-fn metrics(page: &mut String, sources: &BTreeMap<String, String>) {
-    assert!(exists(sources, METRICS));
+fn write_metrics(page: &mut String, sources: &BTreeMap<String, String>) {
+    assert!(has_test(sources, METRICS));
     let _ = write!(
         page,
         "\n## Metrics\n\nEach is compared with etcd's by name, type, labels and buckets in {}.\n\n\
          | metric | meaning in Cairn, if different |\n|---|---|\n",
-        named(METRICS)
+        format_test(METRICS)
     );
     let names: BTreeSet<&str> = FAMILIES.iter().map(|(name, _)| *name).collect();
     assert_eq!(names.len(), FAMILIES.len(), "a metric is listed twice");
     for (name, has) in FAMILIES {
-        let what = match has {
+        let meaning = match has {
             Has::Same => "",
-            Has::Near(what) => what,
+            Has::Near(meaning) => meaning,
         };
-        let _ = writeln!(page, "| `{name}` | {what} |");
+        let _ = writeln!(page, "| `{name}` | {meaning} |");
     }
-    *page += "\nNot there:\n\n| metrics | why |\n|---|---|\n";
+
+    *page += "\nNot exported:\n\n| metrics | why |\n|---|---|\n";
     for (prefix, why) in MISSING {
         let _ = writeln!(page, "| `{prefix}*` | {why} |");
     }
-    *page += "\nCairn's own begin with `cairn_`.\n";
+    *page += "\nThe names of Cairn's own metrics begin with `cairn_`.\n";
 }
 
-fn page() -> String {
+fn generate_page() -> String {
     let sources = sources();
     let mut page = String::from(
-        "# What of etcd is there\n\nMade from the sources and the tests: `CAIRN_WRITE=1 make e2e ONLY=compatibility::` writes it, and the gate \
-         compares. Tests are those in `e2e/tests`, by file and name. Differences that a client can see stand in [differences.md](differences.md), with \
-         their reasons.\n\n",
+        "# Compatibility with etcd\n\nThis page lists the RPCs, REST paths, flags, metrics, commands and clients of etcd that Cairn supports. \
+         Each row names the test in `e2e/tests` that covers it. For differences that a client can see, read [differences.md](differences.md).\n\n\
+         The page is generated from the sources. To update it, run `CAIRN_WRITE=1 make e2e ONLY=compatibility::`.\n\n",
     );
-    rpcs(&mut page, &sources);
-    paths(&mut page, &sources);
-    flags(&mut page, &sources);
-    metrics(&mut page, &sources);
-    page += "\n## Sub-commands\n\nWith etcd's flags, help and errors.\n\n| command | shown by |\n\
+
+    write_rpcs(&mut page, &sources);
+    write_rest_paths(&mut page, &sources);
+    write_flags(&mut page, &sources);
+    write_metrics(&mut page, &sources);
+
+    page += "\n## Sub-commands\n\nWith etcd's flags, help and errors.\n\n| command | test |\n\
              |---|---|\n";
     for (command, test) in COMMANDS {
-        assert!(exists(&sources, *test), "there is no test {test:?}");
-        let _ = writeln!(page, "| `cairn {command}` | {} |", named(*test));
+        assert!(has_test(&sources, *test), "there is no test {test:?}");
+        let _ = writeln!(page, "| `cairn {command}` | {} |", format_test(*test));
     }
-    page += "\n## Clients and tools\n\n| client | shown by |\n|---|---|\n";
+
+    page += "\n## Clients and tools\n\n| client | test |\n|---|---|\n";
     for (client, test) in CLIENTS {
         assert!(
-            exists(&sources, *test),
+            has_test(&sources, *test),
             "{client}: there is no test {test:?}"
         );
-        let _ = writeln!(page, "| {client} | {} |", named(*test));
+        let _ = writeln!(page, "| {client} | {} |", format_test(*test));
     }
     page
 }
 
 #[test]
-fn the_page_is_up_to_date() {
-    let page = page();
+fn page_is_up_to_date() {
+    let page = generate_page();
     let path = root().join("docs/reference/compatibility.md");
     if setting("CAIRN_WRITE", 0) == 1 {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -245,15 +273,15 @@ fn the_page_is_up_to_date() {
 }
 
 #[test]
-fn tests_that_are_not_there_are_noticed() {
+fn missing_test_is_detected() {
     let sources = sources();
-    assert!(exists(&sources, METRICS));
+    assert!(has_test(&sources, METRICS));
     for test in [
         ("metrics", "no_such_test"),
         ("nowhere", METRICS.1),
         // A function that is not a test.
-        ("metrics", "asked_for_by_the_mixin"),
+        ("metrics", "mixin_series"),
     ] {
-        assert!(!exists(&sources, test), "{test:?}");
+        assert!(!has_test(&sources, test), "{test:?}");
     }
 }

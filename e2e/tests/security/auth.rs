@@ -34,7 +34,7 @@ use tonic::{Code, Request, Status, Streaming, transport::Channel};
 /// Requests to each server in the gate.
 const REQUESTS: usize = 6000;
 /// Response timeout, long enough for a busy machine.
-const ANSWER: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Names of users. The third one is sometimes a user without a password.
 const USERS: [&str; 4] = ["root", "ann", "bob", "cat"];
@@ -43,7 +43,7 @@ const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "\u{7f}"];
 const PASSWORDS: [&str; 3] = ["one", "two", ""];
 
 /// One server's clients, and the tokens that its users hold.
-struct Side {
+struct Target {
     auth: AuthClient<Channel>,
     kv: KvClient<Channel>,
     lease: LeaseClient<Channel>,
@@ -55,13 +55,17 @@ struct Side {
     _folder: tempfile::TempDir,
 }
 
-impl Side {
+impl Target {
     async fn start(kind: Kind, more: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let flags = ["--unsafe-no-fsync=true", "--bcrypt-cost=4"];
         let server = Server::start(kind, folder.path(), &[&flags[..], more].concat());
-        let channel = Channel::from_shared(server.url().to_owned()).unwrap();
-        let channel = channel.timeout(ANSWER).connect().await.unwrap();
+        let channel = Channel::from_shared(server.url().to_owned())
+            .unwrap()
+            .timeout(RESPONSE_TIMEOUT)
+            .connect()
+            .await
+            .unwrap();
         Self {
             auth: AuthClient::new(channel.clone()),
             kv: KvClient::new(channel.clone()),
@@ -80,7 +84,7 @@ impl Side {
         let mut request = Request::new(message);
         let token = match actor {
             Actor::Anonymous => return request,
-            Actor::Stranger(token) => token,
+            Actor::InvalidToken(token) => token,
             Actor::User(user) => match self.tokens.get(&user) {
                 Some(token) => token,
                 None => return request,
@@ -100,19 +104,26 @@ impl Side {
             request_union: Some(RequestUnion::CreateRequest(create.clone())),
         };
         let (_keep, open) = tokio::sync::oneshot::channel::<()>();
-        let requests = async_stream(request, open);
+        let requests = open_stream_of(request, open);
         let request = self.request(actor, requests);
-        let answer = async {
-            let mut stream = self.watch.watch(request).await?.into_inner();
-            stream.message().await
+        let response = async {
+            self.watch
+                .watch(request)
+                .await?
+                .into_inner()
+                .message()
+                .await
         };
-        let answer = tokio::time::timeout(ANSWER, answer).await;
-        answer.expect("no watch response in time").unwrap().unwrap()
+        tokio::time::timeout(RESPONSE_TIMEOUT, response)
+            .await
+            .expect("no watch response in time")
+            .unwrap()
+            .unwrap()
     }
 }
 
 /// A stream with one request. It stays open until the other end of `open` is dropped.
-fn async_stream<T: Send + 'static>(
+fn open_stream_of<T: Send + 'static>(
     request: T,
     open: tokio::sync::oneshot::Receiver<()>,
 ) -> impl tokio_stream::Stream<Item = T> + Send + 'static {
@@ -129,13 +140,13 @@ fn async_stream<T: Send + 'static>(
 enum Actor {
     Anonymous,
     /// Sends an invalid token.
-    Stranger(&'static str),
+    InvalidToken(&'static str),
     User(usize),
 }
 
 type CallResult<T> = Result<T, (Code, String)>;
 
-fn answer<T>(result: Result<tonic::Response<T>, Status>) -> CallResult<T> {
+fn to_result<T>(result: Result<tonic::Response<T>, Status>) -> CallResult<T> {
     match result {
         Ok(response) => Ok(response.into_inner()),
         Err(status) => Err((status.code(), status.message().to_owned())),
@@ -144,15 +155,15 @@ fn answer<T>(result: Result<tonic::Response<T>, Status>) -> CallResult<T> {
 
 /// Both servers.
 struct Pair {
-    cairn: Side,
-    etcd: Side,
+    cairn: Target,
+    etcd: Target,
     rng: StdRng,
     revision: i64,
     refused: usize,
     answered: usize,
 }
 
-macro_rules! both {
+macro_rules! call_both {
     ($pair:ident, $actor:ident, $client:ident . $call:ident ( $message:expr )) => {{
         let message = $message;
         let to_cairn = $pair.cairn.request($actor, message.clone());
@@ -161,7 +172,8 @@ macro_rules! both {
             $pair.cairn.$client.$call(to_cairn),
             $pair.etcd.$client.$call(to_etcd)
         );
-        let (cairn, etcd) = (answer(cairn), answer(etcd));
+        let cairn = to_result(cairn);
+        let etcd = to_result(etcd);
         match &etcd {
             Ok(_) => $pair.answered += 1,
             Err(_) => $pair.refused += 1,
@@ -171,14 +183,14 @@ macro_rules! both {
 }
 
 /// Sends a request to both servers and compares the whole responses.
-macro_rules! same {
+macro_rules! assert_same {
     ($pair:ident, $actor:ident, $client:ident . $call:ident ( $message:expr )) => {{
-        let (message, cairn, etcd) = both!($pair, $actor, $client.$call($message));
-        equal($actor, &message, &cairn, &etcd);
+        let (message, cairn, etcd) = call_both!($pair, $actor, $client.$call($message));
+        assert_same_result($actor, &message, &cairn, &etcd);
     }};
 }
 
-fn equal<T: PartialEq + Debug>(
+fn assert_same_result<T: PartialEq + Debug>(
     actor: Actor,
     message: &dyn Debug,
     cairn: &CallResult<T>,
@@ -193,8 +205,8 @@ fn equal<T: PartialEq + Debug>(
 impl Pair {
     async fn start(seed: u64) -> Self {
         Self {
-            cairn: Side::start(Kind::Cairn, &[]).await,
-            etcd: Side::start(Kind::Etcd, &[]).await,
+            cairn: Target::start(Kind::Cairn, &[]).await,
+            etcd: Target::start(Kind::Etcd, &[]).await,
             rng: StdRng::seed_from_u64(seed),
             revision: 1,
             refused: 0,
@@ -202,8 +214,8 @@ impl Pair {
         }
     }
 
-    fn pick(&mut self, of: &'static [&'static str]) -> &'static str {
-        of[self.rng.random_range(0..of.len())]
+    fn pick(&mut self, choices: &'static [&'static str]) -> &'static str {
+        choices[self.rng.random_range(0..choices.len())]
     }
 
     fn user(&mut self) -> String {
@@ -229,7 +241,7 @@ impl Pair {
         self.pick(&KEYS).into()
     }
 
-    fn end(&mut self) -> Bytes {
+    fn range_end(&mut self) -> Bytes {
         match self.rng.random_range(0..8) {
             0..4 => Bytes::new(),
             4 => Bytes::from_static(b"\0"),
@@ -240,7 +252,7 @@ impl Pair {
     fn actor(&mut self) -> Actor {
         match self.rng.random_range(0..20) {
             0 => Actor::Anonymous,
-            1 => Actor::Stranger(self.pick(&["x.1", "x", "x.y", "a.b.1", "x.-1"])),
+            1 => Actor::InvalidToken(self.pick(&["x.1", "x", "x.y", "a.b.1", "x.-1"])),
             2..8 => Actor::User(0),
             _ => Actor::User(self.rng.random_range(1..USERS.len())),
         }
@@ -253,7 +265,7 @@ impl Pair {
                 0 => Bytes::new(),
                 _ => self.key(),
             },
-            range_end: self.end(),
+            range_end: self.range_end(),
         }
     }
 
@@ -270,7 +282,7 @@ impl Pair {
     fn range(&mut self) -> RangeRequest {
         RangeRequest {
             key: self.key(),
-            range_end: self.end(),
+            range_end: self.range_end(),
             serializable: self.rng.random(),
             ..RangeRequest::default()
         }
@@ -279,7 +291,7 @@ impl Pair {
     fn delete(&mut self) -> DeleteRangeRequest {
         DeleteRangeRequest {
             key: self.key(),
-            range_end: self.end(),
+            range_end: self.range_end(),
             prev_kv: self.rng.random_bool(0.3),
         }
     }
@@ -291,7 +303,7 @@ impl Pair {
                 .map(|_| Compare {
                     result: self.rng.random_range(0..4),
                     key: self.key(),
-                    range_end: self.end(),
+                    range_end: self.range_end(),
                     ..Compare::default()
                 })
                 .collect(),
@@ -302,15 +314,16 @@ impl Pair {
 
     fn ops(&mut self, depth: u32) -> Vec<RequestOp> {
         let count = self.rng.random_range(0..3);
-        let ops = (0..count).map(|_| RequestOp {
-            request: Some(match self.rng.random_range(0..8) {
-                0..3 => Op::RequestRange(self.range()),
-                3..6 => Op::RequestPut(self.put()),
-                6 if depth < 3 => Op::RequestTxn(self.txn(depth + 1)),
-                _ => Op::RequestDeleteRange(self.delete()),
-            }),
-        });
-        ops.collect()
+        (0..count)
+            .map(|_| RequestOp {
+                request: Some(match self.rng.random_range(0..8) {
+                    0..3 => Op::RequestRange(self.range()),
+                    3..6 => Op::RequestPut(self.put()),
+                    6 if depth < 3 => Op::RequestTxn(self.txn(depth + 1)),
+                    _ => Op::RequestDeleteRange(self.delete()),
+                }),
+            })
+            .collect()
     }
 
     /// Requests a token for a user, sometimes with a wrong password.
@@ -321,16 +334,16 @@ impl Pair {
             name: USERS[user].to_owned(),
             password: self.pick(&PASSWORDS).to_owned(),
         };
-        let (message, mut cairn, mut etcd) = both!(self, actor, auth.authenticate(message));
-        let token = |answer: &mut CallResult<proto::etcdserverpb::AuthenticateResponse>| {
-            let answer = answer.as_mut().ok()?;
-            let token = std::mem::take(&mut answer.token);
+        let (message, mut cairn, mut etcd) = call_both!(self, actor, auth.authenticate(message));
+        let token = |response: &mut CallResult<proto::etcdserverpb::AuthenticateResponse>| {
+            let response = response.as_mut().ok()?;
+            let token = std::mem::take(&mut response.token);
             let (letters, _) = token.split_once('.').unwrap();
             assert_eq!(letters.len(), 16, "{token}");
             Some(token)
         };
         let tokens = (token(&mut cairn), token(&mut etcd));
-        equal(actor, &message, &cairn, &etcd);
+        assert_same_result(actor, &message, &cairn, &etcd);
         if let (Some(cairn), Some(etcd)) = tokens {
             self.cairn.tokens.insert(user, cairn);
             self.etcd.tokens.insert(user, etcd);
@@ -351,11 +364,11 @@ impl Pair {
                     name,
                     hashed_password: String::new(),
                 };
-                same!(self, actor, auth.user_add(message));
+                assert_same!(self, actor, auth.user_add(message));
             }
             2 if self.rng.random_bool(0.4) => {
                 let message = AuthUserDeleteRequest { name: self.user() };
-                same!(self, actor, auth.user_delete(message));
+                assert_same!(self, actor, auth.user_delete(message));
             }
             2..4 => {
                 let name = self.user();
@@ -364,178 +377,183 @@ impl Pair {
                     name,
                     hashed_password: self.pick(&["", "", "", "*"]).to_owned(),
                 };
-                same!(self, actor, auth.user_change_password(message));
+                assert_same!(self, actor, auth.user_change_password(message));
             }
             4..6 => {
-                let (user, role) = (self.user(), self.role());
+                let user = self.user();
+                let role = self.role();
                 let message = AuthUserGrantRoleRequest { user, role };
-                same!(self, actor, auth.user_grant_role(message));
+                assert_same!(self, actor, auth.user_grant_role(message));
             }
             6 => {
-                let (name, role) = (self.user(), self.role());
+                let name = self.user();
+                let role = self.role();
                 let message = AuthUserRevokeRoleRequest { name, role };
-                same!(self, actor, auth.user_revoke_role(message));
+                assert_same!(self, actor, auth.user_revoke_role(message));
             }
             7 => {
                 let message = AuthUserGetRequest { name: self.user() };
-                same!(self, actor, auth.user_get(message));
+                assert_same!(self, actor, auth.user_get(message));
             }
-            _ => same!(self, actor, auth.user_list(AuthUserListRequest {})),
+            _ => assert_same!(self, actor, auth.user_list(AuthUserListRequest {})),
         }
     }
 
     async fn change_roles(&mut self, actor: Actor) {
         match self.rng.random_range(0..12) {
-            0 => same!(
+            0 => assert_same!(
                 self,
                 actor,
                 auth.role_add(AuthRoleAddRequest { name: self.role() })
             ),
             1 if self.rng.random_bool(0.3) => {
                 let message = AuthRoleDeleteRequest { role: self.role() };
-                same!(self, actor, auth.role_delete(message));
+                assert_same!(self, actor, auth.role_delete(message));
             }
             1..6 => {
                 let message = AuthRoleGrantPermissionRequest {
                     name: self.role(),
                     perm: self.rng.random_bool(0.97).then(|| self.permission()),
                 };
-                same!(self, actor, auth.role_grant_permission(message));
+                assert_same!(self, actor, auth.role_grant_permission(message));
             }
             6..9 => {
                 let message = AuthRoleRevokePermissionRequest {
                     role: self.role(),
                     key: self.key(),
-                    range_end: self.end(),
+                    range_end: self.range_end(),
                 };
-                same!(self, actor, auth.role_revoke_permission(message));
+                assert_same!(self, actor, auth.role_revoke_permission(message));
             }
             9..11 => {
                 let message = AuthRoleGetRequest { role: self.role() };
-                same!(self, actor, auth.role_get(message));
+                assert_same!(self, actor, auth.role_get(message));
             }
-            _ => same!(self, actor, auth.role_list(AuthRoleListRequest {})),
+            _ => assert_same!(self, actor, auth.role_list(AuthRoleListRequest {})),
         }
     }
 
-    async fn use_keys(&mut self, actor: Actor) {
+    async fn call_kv(&mut self, actor: Actor) {
         match self.rng.random_range(0..14) {
-            0..4 => same!(self, actor, kv.put(self.put())),
-            4..7 => same!(self, actor, kv.range(self.range())),
-            7..9 => same!(self, actor, kv.delete_range(self.delete())),
-            9..12 => same!(self, actor, kv.txn(self.txn(0))),
+            0..4 => assert_same!(self, actor, kv.put(self.put())),
+            4..7 => assert_same!(self, actor, kv.range(self.range())),
+            7..9 => assert_same!(self, actor, kv.delete_range(self.delete())),
+            9..12 => assert_same!(self, actor, kv.txn(self.txn(0))),
             12 => {
                 let revision = self.revision - self.rng.random_range(0..50);
                 let physical = true;
                 let message = CompactionRequest { revision, physical };
-                same!(self, actor, kv.compact(message));
+                assert_same!(self, actor, kv.compact(message));
             }
             _ => {
                 let message = RangeRequest {
                     key: self.key(),
-                    range_end: self.end(),
+                    range_end: self.range_end(),
                     ..RangeRequest::default()
                 };
                 let (cairn, etcd) = tokio::join!(
-                    pieces(&self.cairn, actor, message.clone()),
-                    pieces(&self.etcd, actor, message.clone())
+                    read_range_stream(&self.cairn, actor, message.clone()),
+                    read_range_stream(&self.etcd, actor, message.clone())
                 );
-                equal(actor, &message, &cairn, &etcd);
+                assert_same_result(actor, &message, &cairn, &etcd);
             }
         }
     }
 
-    async fn use_leases(&mut self, actor: Actor) {
+    async fn call_lease(&mut self, actor: Actor) {
         let id = self.rng.random_range(1..6);
         match self.rng.random_range(0..8) {
             0..3 => {
                 let message = LeaseGrantRequest { id, ttl: 5000 };
-                same!(self, actor, lease.lease_grant(message));
+                assert_same!(self, actor, lease.lease_grant(message));
             }
             3 => {
                 let message = LeaseRevokeRequest { id };
-                same!(self, actor, lease.lease_revoke(message));
+                assert_same!(self, actor, lease.lease_revoke(message));
             }
             4..6 => {
                 let keys = self.rng.random();
                 let message = LeaseTimeToLiveRequest { id, keys };
                 let (message, mut cairn, mut etcd) =
-                    both!(self, actor, lease.lease_time_to_live(message));
-                for answer in [&mut cairn, &mut etcd].into_iter().flatten() {
-                    answer.keys.sort();
-                    answer.ttl = answer.ttl.min(1);
+                    call_both!(self, actor, lease.lease_time_to_live(message));
+                for response in [&mut cairn, &mut etcd].into_iter().flatten() {
+                    response.keys.sort();
+                    response.ttl = response.ttl.min(1);
                 }
-                equal(actor, &message, &cairn, &etcd);
+                assert_same_result(actor, &message, &cairn, &etcd);
             }
             6 => {
                 let message = LeaseLeasesRequest {};
                 let (message, mut cairn, mut etcd) =
-                    both!(self, actor, lease.lease_leases(message));
-                for answer in [&mut cairn, &mut etcd].into_iter().flatten() {
-                    answer.leases.sort_by_key(|lease| lease.id);
+                    call_both!(self, actor, lease.lease_leases(message));
+                for response in [&mut cairn, &mut etcd].into_iter().flatten() {
+                    response.leases.sort_by_key(|lease| lease.id);
                 }
-                equal(actor, &message, &cairn, &etcd);
+                assert_same_result(actor, &message, &cairn, &etcd);
             }
             _ => {
                 let (cairn, etcd) = tokio::join!(
-                    renewed(&self.cairn, actor, id),
-                    renewed(&self.etcd, actor, id)
+                    renew_lease(&self.cairn, actor, id),
+                    renew_lease(&self.etcd, actor, id)
                 );
-                equal(actor, &("keep alive", id), &cairn, &etcd);
+                assert_same_result(actor, &("keep alive", id), &cairn, &etcd);
             }
         }
     }
 
-    async fn maintain(&mut self, actor: Actor) {
-        let id = 99;
+    async fn call_maintenance(&mut self, actor: Actor) {
+        let unknown_id = 99;
         match self.rng.random_range(0..12) {
-            0 => same!(self, actor, maintenance.alarm(AlarmRequest::default())),
+            0 => assert_same!(self, actor, maintenance.alarm(AlarmRequest::default())),
             1 => {
+                // Disarms the NOSPACE alarm of a member that does not exist.
                 let message = AlarmRequest {
                     action: 2,
                     member_id: 77,
                     alarm: 1,
                 };
-                same!(self, actor, maintenance.alarm(message));
+                assert_same!(self, actor, maintenance.alarm(message));
             }
             2 => {
                 let (message, cairn, etcd) =
-                    both!(self, actor, maintenance.status(StatusRequest {}));
+                    call_both!(self, actor, maintenance.status(StatusRequest {}));
                 let normalize =
-                    |answer: CallResult<_>| answer.map(|_: proto::etcdserverpb::StatusResponse| ());
-                equal(actor, &message, &normalize(cairn), &normalize(etcd));
+                    |result: CallResult<_>| result.map(|_: proto::etcdserverpb::StatusResponse| ());
+                assert_same_result(actor, &message, &normalize(cairn), &normalize(etcd));
             }
-            3 => same!(
+            3 => assert_same!(
                 self,
                 actor,
                 maintenance.hash_kv(HashKvRequest { revision: 0 })
             ),
-            4 => same!(self, actor, maintenance.defragment(DefragmentRequest {})),
+            4 => assert_same!(self, actor, maintenance.defragment(DefragmentRequest {})),
             5 => {
-                let message = MoveLeaderRequest { target_id: id };
-                same!(self, actor, maintenance.move_leader(message));
+                let message = MoveLeaderRequest {
+                    target_id: unknown_id,
+                };
+                assert_same!(self, actor, maintenance.move_leader(message));
             }
             6 => {
                 let linearizable = self.rng.random();
                 let message = MemberListRequest { linearizable };
-                same!(self, actor, cluster.member_list(message));
+                assert_same!(self, actor, cluster.member_list(message));
             }
-            7 => same!(
+            7 => assert_same!(
                 self,
                 actor,
-                cluster.member_remove(MemberRemoveRequest { id })
+                cluster.member_remove(MemberRemoveRequest { id: unknown_id })
             ),
-            8 => same!(
+            8 => assert_same!(
                 self,
                 actor,
-                cluster.member_promote(MemberPromoteRequest { id })
+                cluster.member_promote(MemberPromoteRequest { id: unknown_id })
             ),
             9 => {
                 let message = MemberUpdateRequest {
-                    id,
+                    id: unknown_id,
                     peer_ur_ls: vec!["http://127.0.0.1:9".to_owned()],
                 };
-                same!(self, actor, cluster.member_update(message));
+                assert_same!(self, actor, cluster.member_update(message));
             }
             10 => {
                 let message = MemberAddRequest {
@@ -543,12 +561,14 @@ impl Pair {
                     peer_ur_ls: vec!["http://127.0.0.1:2".to_owned()],
                     is_learner: true,
                 };
-                same!(self, actor, cluster.member_add(message));
+                assert_same!(self, actor, cluster.member_add(message));
             }
             _ => {
-                let (cairn, etcd) =
-                    tokio::join!(saved(&self.cairn, actor), saved(&self.etcd, actor));
-                equal(actor, &"snapshot", &cairn, &etcd);
+                let (cairn, etcd) = tokio::join!(
+                    take_snapshot(&self.cairn, actor),
+                    take_snapshot(&self.etcd, actor)
+                );
+                assert_same_result(actor, &"snapshot", &cairn, &etcd);
             }
         }
     }
@@ -559,16 +579,16 @@ impl Pair {
             0..8 => self.authenticate().await,
             8..20 => self.change_users(actor).await,
             20..38 => self.change_roles(actor).await,
-            38..72 => self.use_keys(actor).await,
-            72..82 => self.use_leases(actor).await,
-            82..88 => self.maintain(actor).await,
+            38..72 => self.call_kv(actor).await,
+            72..82 => self.call_lease(actor).await,
+            82..88 => self.call_maintenance(actor).await,
             88..94 => {
                 let create = WatchCreateRequest {
                     key: match self.rng.random_range(0..10) {
                         0 => Bytes::new(),
                         _ => self.key(),
                     },
-                    range_end: self.end(),
+                    range_end: self.range_end(),
                     start_revision: self.rng.random_range(-1..1),
                     ..WatchCreateRequest::default()
                 };
@@ -576,18 +596,18 @@ impl Pair {
                     self.cairn.watch(actor, &create),
                     self.etcd.watch(actor, &create)
                 );
-                equal(actor, &create, &Ok(cairn), &Ok(etcd));
+                assert_same_result(actor, &create, &Ok(cairn), &Ok(etcd));
             }
-            94..97 => same!(self, actor, auth.auth_status(AuthStatusRequest {})),
+            94..97 => assert_same!(self, actor, auth.auth_status(AuthStatusRequest {})),
             97 if self.rng.random_bool(0.2) => {
-                same!(self, actor, auth.auth_disable(AuthDisableRequest {}));
+                assert_same!(self, actor, auth.auth_disable(AuthDisableRequest {}));
             }
-            _ => same!(self, actor, auth.auth_enable(AuthEnableRequest {})),
+            _ => assert_same!(self, actor, auth.auth_enable(AuthEnableRequest {})),
         }
     }
 
     /// Creates all users with one role each, and enables authentication.
-    async fn settle(&mut self) {
+    async fn create_users_and_enable_auth(&mut self) {
         let actor = Actor::User(0);
         for name in USERS {
             let message = AuthUserAddRequest {
@@ -595,82 +615,91 @@ impl Pair {
                 password: PASSWORDS[0].to_owned(),
                 ..AuthUserAddRequest::default()
             };
-            same!(self, actor, auth.user_add(message));
+            assert_same!(self, actor, auth.user_add(message));
         }
         for (user, role) in USERS.iter().zip(ROLES) {
             let name = role.to_owned();
-            same!(self, actor, auth.role_add(AuthRoleAddRequest { name }));
+            assert_same!(self, actor, auth.role_add(AuthRoleAddRequest { name }));
             let message = AuthUserGrantRoleRequest {
                 user: (*user).to_owned(),
                 role: role.to_owned(),
             };
-            same!(self, actor, auth.user_grant_role(message));
+            assert_same!(self, actor, auth.user_grant_role(message));
         }
-        same!(self, actor, auth.auth_enable(AuthEnableRequest {}));
+        assert_same!(self, actor, auth.auth_enable(AuthEnableRequest {}));
     }
 
     /// Reads the store's current revision, which needs no user.
     async fn sync_revision(&mut self) {
         let actor = Actor::Anonymous;
-        let (_, cairn, etcd) = both!(self, actor, auth.auth_status(AuthStatusRequest {}));
-        equal(actor, &"status", &cairn, &etcd);
+        let (_, cairn, etcd) = call_both!(self, actor, auth.auth_status(AuthStatusRequest {}));
+        assert_same_result(actor, &"status", &cairn, &etcd);
         self.revision = etcd.unwrap().header.unwrap().revision;
     }
 }
 
 /// Joins all chunks of a streamed range.
-async fn pieces(side: &Side, actor: Actor, message: RangeRequest) -> CallResult<(Vec<Bytes>, i64)> {
-    let request = side.request(actor, message);
+async fn read_range_stream(
+    target: &Target,
+    actor: Actor,
+    message: RangeRequest,
+) -> CallResult<(Vec<Bytes>, i64)> {
+    let request = target.request(actor, message);
     let read = async {
-        let mut stream = side.kv.clone().range_stream(request).await?.into_inner();
-        let (mut keys, mut count) = (Vec::new(), 0);
-        while let Some(piece) = stream.message().await? {
-            let piece = piece.range_response.unwrap_or_default();
-            keys.extend(piece.kvs.into_iter().map(|kv| kv.key));
-            count = piece.count;
+        let mut stream = target.kv.clone().range_stream(request).await?.into_inner();
+        let mut keys = Vec::new();
+        let mut count = 0;
+        while let Some(chunk) = stream.message().await? {
+            let chunk = chunk.range_response.unwrap_or_default();
+            keys.extend(chunk.kvs.into_iter().map(|kv| kv.key));
+            count = chunk.count;
         }
         Ok(tonic::Response::new((keys, count)))
     };
-    answer(read.await)
+    to_result(read.await)
 }
 
 /// Whether the actor may take a snapshot.
-async fn saved(side: &Side, actor: Actor) -> CallResult<()> {
-    let request = side.request(actor, SnapshotRequest {});
+async fn take_snapshot(target: &Target, actor: Actor) -> CallResult<()> {
+    let request = target.request(actor, SnapshotRequest {});
     let read = async {
-        let stream = side.maintenance.clone().snapshot(request).await?;
-        let mut stream = stream.into_inner();
+        let mut stream = target
+            .maintenance
+            .clone()
+            .snapshot(request)
+            .await?
+            .into_inner();
         while stream.message().await?.is_some() {}
         Ok(tonic::Response::new(()))
     };
-    answer(read.await)
+    to_result(read.await)
 }
 
-async fn renewed(side: &Side, actor: Actor, id: i64) -> CallResult<(i64, i64)> {
+async fn renew_lease(target: &Target, actor: Actor, id: i64) -> CallResult<(i64, i64)> {
     let (_keep, open) = tokio::sync::oneshot::channel::<()>();
-    let requests = async_stream(LeaseKeepAliveRequest { id }, open);
-    let request = side.request(actor, requests);
+    let requests = open_stream_of(LeaseKeepAliveRequest { id }, open);
+    let request = target.request(actor, requests);
     let renew = async {
-        let stream = side.lease.clone().lease_keep_alive(request).await?;
+        let stream = target.lease.clone().lease_keep_alive(request).await?;
         let response = stream.into_inner().message().await?.unwrap_or_default();
         Ok(tonic::Response::new((response.id, response.ttl)))
     };
-    let renewed = tokio::time::timeout(ANSWER, renew).await;
-    answer(renewed.expect("no renewal in time"))
+    let renewed = tokio::time::timeout(RESPONSE_TIMEOUT, renew).await;
+    to_result(renewed.expect("no renewal in time"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_and_roles_are_as_in_etcd() {
+async fn users_and_roles_behave_as_in_etcd() {
     let seed = setting("CAIRN_SEED", 1);
     let requests = setting("CAIRN_AUTH_REQUESTS", REQUESTS as u64);
     println!("CAIRN_SEED={seed} CAIRN_AUTH_REQUESTS={requests}");
     let mut pair = Pair::start(seed).await;
-    pair.settle().await;
+    pair.create_users_and_enable_auth().await;
     for done in 0..requests {
         if done % 50 == 0 {
             // Restore root's permissions, whatever the round has changed.
             pair.sync_revision().await;
-            pair.revive().await;
+            pair.restore_root().await;
         }
         pair.step().await;
     }
@@ -683,7 +712,7 @@ async fn users_and_roles_are_as_in_etcd() {
 
 impl Pair {
     /// Restores root's password and permissions, with authentication disabled if necessary.
-    async fn revive(&mut self) {
+    async fn restore_root(&mut self) {
         let actor = Actor::User(0);
         for password in PASSWORDS {
             let message = AuthenticateRequest {
@@ -691,7 +720,7 @@ impl Pair {
                 password: password.to_owned(),
             };
             let anonymous = Actor::Anonymous;
-            let (_, cairn, etcd) = both!(self, anonymous, auth.authenticate(message));
+            let (_, cairn, etcd) = call_both!(self, anonymous, auth.authenticate(message));
             if let (Ok(cairn), Ok(etcd)) = (cairn, etcd) {
                 self.cairn.tokens.insert(0, cairn.token);
                 self.etcd.tokens.insert(0, etcd.token);
@@ -703,74 +732,75 @@ impl Pair {
             password: PASSWORDS[0].to_owned(),
             ..AuthUserAddRequest::default()
         };
-        same!(self, actor, auth.user_add(message));
+        assert_same!(self, actor, auth.user_add(message));
         let message = AuthUserGrantRoleRequest {
             user: "root".to_owned(),
             role: "root".to_owned(),
         };
-        same!(self, actor, auth.user_grant_role(message));
-        same!(self, actor, auth.auth_enable(AuthEnableRequest {}));
+        assert_same!(self, actor, auth.user_grant_role(message));
+        assert_same!(self, actor, auth.auth_enable(AuthEnableRequest {}));
     }
 }
 
 /// Creates the root user, and enables authentication.
-async fn enable(side: &mut Side) {
+async fn enable_auth(target: &mut Target) {
     let add = AuthUserAddRequest {
         name: "root".to_owned(),
         password: "one".to_owned(),
         ..AuthUserAddRequest::default()
     };
-    side.auth.user_add(add).await.unwrap();
+    target.auth.user_add(add).await.unwrap();
     let grant = AuthUserGrantRoleRequest {
         user: "root".to_owned(),
         role: "root".to_owned(),
     };
-    side.auth.user_grant_role(grant).await.unwrap();
-    side.auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+    target.auth.user_grant_role(grant).await.unwrap();
+    target.auth.auth_enable(AuthEnableRequest {}).await.unwrap();
 }
 
-async fn log_in(side: &mut Side) -> CallResult<String> {
+async fn log_in(target: &mut Target) -> CallResult<String> {
     let message = AuthenticateRequest {
         name: "root".to_owned(),
         password: "one".to_owned(),
     };
-    let token = answer(side.auth.authenticate(message).await);
-    token.map(|answer| answer.token)
+    to_result(target.auth.authenticate(message).await).map(|response| response.token)
 }
 
 /// An unused token expires. Each use extends a token's life.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tokens_end_when_they_are_not_used() {
+async fn unused_token_expires() {
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let mut side = Side::start(kind, &["--auth-token-ttl=4"]).await;
-        enable(&mut side).await;
+        let mut target = Target::start(kind, &["--auth-token-ttl=4"]).await;
+        enable_auth(&mut target).await;
         for user in 0..2 {
-            let token = log_in(&mut side).await.unwrap();
-            side.tokens.insert(user, token);
+            let token = log_in(&mut target).await.unwrap();
+            target.tokens.insert(user, token);
         }
+
         let range = RangeRequest {
             key: "a".into(),
             ..RangeRequest::default()
         };
         let began = std::time::Instant::now();
-        let mut late = false;
+        let mut is_late = false;
         // The first token is used continuously. Which responses are valid depends on how late this task runs.
         while began.elapsed() < Duration::from_secs(8) {
             let before = std::time::Instant::now();
-            let request = side.request(Actor::User(0), range.clone());
-            let used = side.kv.clone().range(request).await;
-            late |= before.elapsed() > Duration::from_secs(2);
-            assert!(late || used.is_ok(), "{kind:?}: {used:?}");
+            let request = target.request(Actor::User(0), range.clone());
+            let used = target.kv.clone().range(request).await;
+            is_late |= before.elapsed() > Duration::from_secs(2);
+            assert!(is_late || used.is_ok(), "{kind:?}: {used:?}");
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
-        let request = side.request(Actor::User(1), range.clone());
-        let refused = answer(side.kv.clone().range(request).await).unwrap_err();
+
+        let request = target.request(Actor::User(1), range.clone());
+        let refused = to_result(target.kv.clone().range(request).await).unwrap_err();
         let text = "etcdserver: invalid auth token".to_owned();
         assert_eq!(refused, (Code::Unauthenticated, text), "{kind:?}");
         if kind == Kind::Cairn {
             // The token names a log index that does not exist. etcd waits for that index until the caller gives up.
-            let request = side.request(Actor::Stranger("x.18446744073709551615"), range);
-            let refused = answer(side.kv.clone().range(request).await).unwrap_err();
+            let request = target.request(Actor::InvalidToken("x.18446744073709551615"), range);
+            let refused = to_result(target.kv.clone().range(request).await).unwrap_err();
             assert_eq!(refused.0, Code::Unauthenticated);
         }
     }
@@ -784,12 +814,12 @@ struct Watches {
 
 impl Watches {
     /// Creates a watcher for each prefix. Watcher IDs start at 0.
-    async fn open(side: &Side, actor: Actor, prefixes: &[&'static str]) -> Self {
+    async fn open(target: &Target, actor: Actor, prefixes: &[&'static str]) -> Self {
         let (requests, outbound) = mpsc::channel(prefixes.len());
         for prefix in prefixes {
             let create = WatchCreateRequest {
                 key: (*prefix).into(),
-                range_end: end_of(prefix),
+                range_end: prefix_end(prefix),
                 ..WatchCreateRequest::default()
             };
             let request_union = Some(RequestUnion::CreateRequest(create));
@@ -797,8 +827,8 @@ impl Watches {
             requests.send(request).await.unwrap();
         }
         let outbound = tokio_stream::wrappers::ReceiverStream::new(outbound);
-        let mut watch = side.watch.clone();
-        let opened = watch.watch(side.request(actor, outbound));
+        let mut watch = target.watch.clone();
+        let opened = watch.watch(target.request(actor, outbound));
         let mut watches = Self {
             requests,
             responses: opened.await.unwrap().into_inner(),
@@ -811,22 +841,26 @@ impl Watches {
     }
 
     async fn next(&mut self) -> WatchResponse {
-        let next = tokio::time::timeout(ANSWER, self.responses.message()).await;
-        next.expect("no watch response in time").unwrap().unwrap()
+        tokio::time::timeout(RESPONSE_TIMEOUT, self.responses.message())
+            .await
+            .expect("no watch response in time")
+            .unwrap()
+            .unwrap()
     }
 
     /// Asserts that the next response has one event, for this watcher and this key.
-    async fn sees(&mut self, id: i64, key: &str) {
+    async fn assert_event(&mut self, id: i64, key: &str) {
         let response = self.next().await;
-        let keys = response.events.iter();
-        let keys: Vec<&[u8]> = keys
+        let keys: Vec<&[u8]> = response
+            .events
+            .iter()
             .map(|event| &event.kv.as_ref().unwrap().key[..])
             .collect();
         assert_eq!((response.watch_id, keys), (id, vec![key.as_bytes()]));
     }
 
     /// Asserts that the next response cancels this watcher, with etcd's message for a denied watch.
-    async fn is_revoked(&mut self, id: i64) {
+    async fn assert_revoked(&mut self, id: i64) {
         let response = self.next().await;
         let reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
         assert!(
@@ -844,16 +878,17 @@ impl Watches {
 }
 
 /// The range end for a prefix of letters and slashes.
-fn end_of(prefix: &str) -> Bytes {
+fn prefix_end(prefix: &str) -> Bytes {
     let (last, before) = prefix.as_bytes().split_last().unwrap();
     [before, &[last + 1]].concat().into()
 }
 
 /// Creates root and other users. The roles `a`, `b` and `c` grant read access to the keys with that prefix.
-async fn readers(side: &mut Side, users: &[(&str, &[&str])]) {
+async fn create_readers(target: &mut Target, users: &[(&str, &[&str])]) {
     for role in ["a", "b", "c"] {
         let name = role.to_owned();
-        side.auth
+        target
+            .auth
             .role_add(AuthRoleAddRequest { name })
             .await
             .unwrap();
@@ -862,166 +897,179 @@ async fn readers(side: &mut Side, users: &[(&str, &[&str])]) {
             perm: Some(Permission {
                 perm_type: 0,
                 key: format!("{role}/").into(),
-                range_end: end_of(&format!("{role}/")),
+                range_end: prefix_end(&format!("{role}/")),
             }),
         };
-        side.auth.role_grant_permission(grant).await.unwrap();
+        target.auth.role_grant_permission(grant).await.unwrap();
     }
+
     for (name, roles) in users {
         let add = AuthUserAddRequest {
             name: (*name).to_owned(),
             password: "one".to_owned(),
             ..AuthUserAddRequest::default()
         };
-        side.auth.user_add(add).await.unwrap();
+        target.auth.user_add(add).await.unwrap();
         for role in *roles {
             let grant = AuthUserGrantRoleRequest {
                 user: (*name).to_owned(),
                 role: (*role).to_owned(),
             };
-            side.auth.user_grant_role(grant).await.unwrap();
+            target.auth.user_grant_role(grant).await.unwrap();
         }
     }
 }
 
 /// etcd checks permissions only once, when a watch is created.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_ends_with_the_right_of_its_user() {
-    let (root, ann, bob) = (Actor::User(0), Actor::User(1), Actor::User(2));
-    let mut side = Side::start(Kind::Cairn, &[]).await;
-    readers(
-        &mut side,
+async fn watch_is_canceled_when_permission_is_revoked() {
+    let root = Actor::User(0);
+    let ann = Actor::User(1);
+    let bob = Actor::User(2);
+    let mut target = Target::start(Kind::Cairn, &[]).await;
+    create_readers(
+        &mut target,
         &[("ann", &["a", "b"]), ("bob", &["a", "b", "c"])],
     )
     .await;
     // Opened while authentication is disabled: its client may have credentials, but had no reason to send them.
-    let mut earlier = Watches::open(&side, Actor::Anonymous, &["a/"]).await;
-    enable(&mut side).await;
-    for (at, name) in ["root", "ann", "bob"].into_iter().enumerate() {
+    let mut earlier = Watches::open(&target, Actor::Anonymous, &["a/"]).await;
+    enable_auth(&mut target).await;
+    for (index, name) in ["root", "ann", "bob"].into_iter().enumerate() {
         let message = AuthenticateRequest {
             name: name.to_owned(),
             password: "one".to_owned(),
         };
-        let token = side.auth.authenticate(message).await.unwrap();
-        side.tokens.insert(at, token.into_inner().token);
+        let token = target.auth.authenticate(message).await.unwrap();
+        target.tokens.insert(index, token.into_inner().token);
     }
-    let mut of_ann = Watches::open(&side, ann, &["a/", "b/"]).await;
-    let mut of_bob = Watches::open(&side, bob, &["a/", "b/"]).await;
-    let put = async |side: &Side, key: &'static str| {
+
+    let mut ann_watches = Watches::open(&target, ann, &["a/", "b/"]).await;
+    let mut bob_watches = Watches::open(&target, bob, &["a/", "b/"]).await;
+    let put = async |target: &Target, key: &'static str| {
         let put = PutRequest {
             key: key.into(),
             ..PutRequest::default()
         };
-        side.kv.clone().put(side.request(root, put)).await.unwrap();
+        target
+            .kv
+            .clone()
+            .put(target.request(root, put))
+            .await
+            .unwrap();
     };
     macro_rules! by_root {
         ($call:ident($request:expr)) => {{
-            let request = side.request(root, $request);
-            side.auth.$call(request).await.unwrap();
+            let request = target.request(root, $request);
+            target.auth.$call(request).await.unwrap();
         }};
     }
     let revoke = |user: &str, role: &str| AuthUserRevokeRoleRequest {
         name: user.to_owned(),
         role: role.to_owned(),
     };
-    put(&side, "a/1").await;
-    for watches in [&mut of_ann, &mut of_bob, &mut earlier] {
-        watches.sees(0, "a/1").await;
+
+    put(&target, "a/1").await;
+    for watches in [&mut ann_watches, &mut bob_watches, &mut earlier] {
+        watches.assert_event(0, "a/1").await;
     }
 
     by_root!(user_revoke_role(revoke("ann", "a")));
     // Not even a write that follows immediately is delivered.
-    put(&side, "a/2").await;
-    of_ann.is_revoked(0).await;
-    put(&side, "b/1").await;
-    of_ann.sees(1, "b/1").await;
+    put(&target, "a/2").await;
+    ann_watches.assert_revoked(0).await;
+    put(&target, "b/1").await;
+    ann_watches.assert_event(1, "b/1").await;
     // A user that keeps the permission is not affected by other changes.
     by_root!(user_revoke_role(revoke("bob", "c")));
-    of_bob.sees(0, "a/2").await;
-    of_bob.sees(1, "b/1").await;
+    bob_watches.assert_event(0, "a/2").await;
+    bob_watches.assert_event(1, "b/1").await;
 
     // The watcher is also canceled when nothing is written.
     let name = "ann".to_owned();
     by_root!(user_delete(AuthUserDeleteRequest { name }));
-    of_ann.is_revoked(1).await;
+    ann_watches.assert_revoked(1).await;
 
     // Changes made while authentication is disabled take effect when it is enabled again.
     by_root!(auth_disable(AuthDisableRequest {}));
-    side.auth
+    target
+        .auth
         .user_revoke_role(revoke("bob", "b"))
         .await
         .unwrap();
-    put(&side, "b/2").await;
-    of_bob.sees(1, "b/2").await;
-    side.auth.auth_enable(AuthEnableRequest {}).await.unwrap();
-    of_bob.is_revoked(1).await;
-    let token = log_in(&mut side).await.unwrap();
-    side.tokens.insert(0, token);
-    put(&side, "a/3").await;
-    of_bob.sees(0, "a/3").await;
-    earlier.sees(0, "a/2").await;
-    earlier.sees(0, "a/3").await;
+    put(&target, "b/2").await;
+    bob_watches.assert_event(1, "b/2").await;
+    target.auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+    bob_watches.assert_revoked(1).await;
+    let token = log_in(&mut target).await.unwrap();
+    target.tokens.insert(0, token);
+    put(&target, "a/3").await;
+    bob_watches.assert_event(0, "a/3").await;
+    earlier.assert_event(0, "a/2").await;
+    earlier.assert_event(0, "a/3").await;
 }
 
 /// Otherwise the response time would reveal which users exist. The test compares CPU work, because elapsed time depends
 /// on the machine's load.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_login_is_as_much_work_for_a_name_without_a_user() {
+async fn login_cost_hides_unknown_users() {
     const LOGINS: usize = 8;
     // The last cost flag wins. With this cost, hashing is nearly all the work of a login.
-    let mut side = Side::start(Kind::Cairn, &["--bcrypt-cost=10"]).await;
+    let mut target = Target::start(Kind::Cairn, &["--bcrypt-cost=10"]).await;
     let add = AuthUserAddRequest {
         name: "tls".to_owned(),
         options: Some(UserAddOptions { no_password: true }),
         ..AuthUserAddRequest::default()
     };
-    side.auth.user_add(add).await.unwrap();
-    enable(&mut side).await;
-    let mut work = HashMap::new();
+    target.auth.user_add(add).await.unwrap();
+    enable_auth(&mut target).await;
+
+    let mut cpu_seconds = HashMap::new();
     for name in ["root", "nosuch", "tls"] {
-        let before = side.server.cpu();
+        let before = target.server.cpu();
         for _ in 0..LOGINS {
             let message = AuthenticateRequest {
                 name: name.to_owned(),
                 password: "wrong".to_owned(),
             };
-            let refused = side.auth.authenticate(message).await.unwrap_err();
+            let refused = target.auth.authenticate(message).await.unwrap_err();
             let text = refused.message();
             assert!(text.contains("authentication failed"), "{refused}");
         }
-        work.insert(name, side.server.cpu() - before);
+        cpu_seconds.insert(name, target.server.cpu() - before);
     }
     for name in ["nosuch", "tls"] {
-        let ratio = work[name] / work["root"];
-        assert!((0.5..2.0).contains(&ratio), "{name}: {work:?}");
+        let ratio = cpu_seconds[name] / cpu_seconds["root"];
+        assert!((0.5..2.0).contains(&ratio), "{name}: {cpu_seconds:?}");
     }
 }
 
 #[tokio::test]
-async fn invalid_tokens_are_logged_by_their_fingerprints() {
+async fn invalid_token_is_logged_by_fingerprint() {
     const TOKEN: &str = "nonsense.1";
     for kind in [Kind::Cairn, Kind::Etcd] {
-        let mut side = Side::start(kind, &[]).await;
-        enable(&mut side).await;
+        let mut target = Target::start(kind, &[]).await;
+        enable_auth(&mut target).await;
         let range = RangeRequest {
             key: "a".into(),
             ..RangeRequest::default()
         };
         for _ in 0..20 {
-            let request = side.request(Actor::Stranger(TOKEN), range.clone());
-            side.kv.clone().range(request).await.unwrap_err();
+            let request = target.request(Actor::InvalidToken(TOKEN), range.clone());
+            target.kv.clone().range(request).await.unwrap_err();
         }
-        let log = side.server.log();
-        let lines = log
+
+        let log = target.server.log();
+        let lines: Vec<&str> = log
             .lines()
-            .filter(|line| line.contains("invalid auth token"));
-        let lines: Vec<&str> = lines.collect();
+            .filter(|line| line.contains("invalid auth token"))
+            .collect();
         assert!(!lines.is_empty(), "{kind:?}: {log}");
         // The fingerprint is a prefix of the token's SHA-256.
-        let named = lines
+        let have_fingerprint = lines
             .iter()
             .all(|line| line.contains("\"token-fingerprint\":\"0c52db23c9ab\""));
-        assert!(named, "{kind:?}: {lines:?}");
+        assert!(have_fingerprint, "{kind:?}: {lines:?}");
         assert!(!log.contains(TOKEN), "{kind:?}: {log}");
         if kind == Kind::Cairn {
             assert_eq!(

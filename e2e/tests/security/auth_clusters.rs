@@ -14,54 +14,54 @@ use e2e::{
 use proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
 
 /// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 /// Cheap hashes, because many commands send a password.
-const CHEAP: &str = "--bcrypt-cost=4";
+const CHEAP_HASHES: &str = "--bcrypt-cost=4";
 
 fn etcdctl(server: &Server) -> Etcdctl {
     Etcdctl::new(&tool("etcdctl"), server.url())
 }
 
 /// Retries a command until it succeeds: members restart and elect leaders meanwhile.
-fn until_ok(server: &Server, arguments: &[&str]) -> String {
+fn retry_until_ok(server: &Server, arguments: &[&str]) -> String {
     let began = Instant::now();
     loop {
         let outcome = etcdctl(server).run(arguments);
         if outcome.code == 0 {
             return outcome.output;
         }
-        let late = began.elapsed() > LIMIT;
-        assert!(!late, "{arguments:?}: {outcome:?}\n{}", tail(server));
+        let is_late = began.elapsed() > TIMEOUT;
+        assert!(!is_late, "{arguments:?}: {outcome:?}\n{}", log_tail(server));
         std::thread::sleep(Duration::from_millis(200));
     }
 }
 
-fn tail(server: &Server) -> String {
+fn log_tail(server: &Server) -> String {
     let log = server.log();
     let lines: Vec<&str> = log.lines().collect();
     lines[lines.len().saturating_sub(30)..].join("\n")
 }
 
 /// Waits until a command prints `expected`.
-fn until_is(server: &Server, arguments: &[&str], expected: &str) {
+fn wait_for_output(server: &Server, arguments: &[&str], expected: &str) {
     let began = Instant::now();
     loop {
         let outcome = etcdctl(server).run(arguments);
         if outcome.code == 0 && outcome.output == expected {
             return;
         }
-        let late = began.elapsed() > LIMIT;
+        let is_late = began.elapsed() > TIMEOUT;
         assert!(
-            !late,
+            !is_late,
             "{arguments:?}: {outcome:?}, not {expected:?}\n{}",
-            tail(server)
+            log_tail(server)
         );
         std::thread::sleep(Duration::from_millis(200));
     }
 }
 
 /// Creates root and ann. ann may read and write the prefix `a/`, and read `b`.
-const USERS: [&[&str]; 9] = [
+const AUTH_SETUP: [&[&str]; 9] = [
     &["user", "add", "root", "--new-user-password=pw"],
     &["user", "grant-role", "root", "root"],
     &["role", "add", "r"],
@@ -84,28 +84,31 @@ const ROOT: &str = "--user=root:pw";
 const ANN: &str = "--user=ann:ann";
 
 #[test]
-fn etcdctl_says_the_same_of_users_and_roles() {
+fn etcdctl_auth_commands_match_etcd() {
     let folders = [0, 1].map(|_| tempfile::tempdir().unwrap());
     let kinds = [Kind::Cairn, Kind::Etcd];
-    let servers = [0, 1].map(|at| Server::start(kinds[at], folders[at].path(), &[CHEAP]));
-    let same = |arguments: &[&str], input: &str| {
-        let [cairn, etcd] = [0, 1].map(|at| {
-            let etcdctl = etcdctl(&servers[at]);
+    let servers =
+        [0, 1].map(|index| Server::start(kinds[index], folders[index].path(), &[CHEAP_HASHES]));
+    let assert_same = |arguments: &[&str], input: &str| {
+        let [cairn, etcd] = [0, 1].map(|index| {
+            let etcdctl = etcdctl(&servers[index]);
             etcdctl.masked(&etcdctl.run_with(arguments, input))
         });
         assert_eq!(cairn, etcd, "etcdctl {arguments:?}: cairn left, etcd right");
     };
-    same(&["auth", "status"], "");
-    same(&["auth", "enable"], "");
-    same(&["put", "b", "1"], "");
-    for command in USERS {
-        same(command, "");
+
+    assert_same(&["auth", "status"], "");
+    assert_same(&["auth", "enable"], "");
+    assert_same(&["put", "b", "1"], "");
+    for command in AUTH_SETUP {
+        assert_same(command, "");
     }
-    same(&["auth", "status"], "");
-    same(
+    assert_same(&["auth", "status"], "");
+    assert_same(
         &["user", "add", "bob", "--interactive=false", ROOT],
         "secret\n",
     );
+
     for arguments in [
         &["get", "b"][..],
         &["get", "b", ANN],
@@ -171,16 +174,16 @@ fn etcdctl_says_the_same_of_users_and_roles() {
         &["auth", "status"],
         &["get", "b"],
     ] {
-        same(arguments, "");
+        assert_same(arguments, "");
     }
-    same(
+    assert_same(
         &["user", "passwd", "bob", "--interactive=false"],
         "another\n",
     );
 }
 
 /// Checks that each member reports the same users, roles and keys from its own state.
-fn agreed(servers: &[Server]) {
+fn assert_members_agree(servers: &[Server]) {
     let outputs_of = |server: &Server| -> Vec<String> {
         [
             &["user", "list", ROOT][..],
@@ -190,7 +193,7 @@ fn agreed(servers: &[Server]) {
             &["auth", "status", ROOT],
             &["get", "a/", "--prefix", ANN],
         ]
-        .map(|arguments| until_ok(server, arguments))
+        .map(|arguments| retry_until_ok(server, arguments))
         .to_vec()
     };
     let first = outputs_of(&servers[0]);
@@ -200,7 +203,7 @@ fn agreed(servers: &[Server]) {
     let revision = revision(&servers[0]);
     let hash = |server: &Server| {
         let rev = format!("--rev={revision}");
-        let text = until_ok(server, &["endpoint", "hashkv", &rev, "-w", "json", ROOT]);
+        let text = retry_until_ok(server, &["endpoint", "hashkv", &rev, "-w", "json", ROOT]);
         let json: serde_json::Value = serde_json::from_str(&text).unwrap();
         json[0]["HashKV"]["hash"].clone()
     };
@@ -211,16 +214,20 @@ fn agreed(servers: &[Server]) {
 }
 
 fn revision(server: &Server) -> i64 {
-    let text = until_ok(server, &["get", "b", "-w", "json", ROOT]);
+    let text = retry_until_ok(server, &["get", "b", "-w", "json", ROOT]);
     let json: serde_json::Value = serde_json::from_str(&text).unwrap();
     json["header"]["revision"].as_i64().unwrap()
 }
 
 /// Small segments and few retained entries, so that a member that was down needs a snapshot.
-const SHORT: [&str; 3] = [CHEAP, "--snapshot-count=20", "--snapshot-catchup-entries=5"];
+const SHORT_LOG: [&str; 3] = [
+    CHEAP_HASHES,
+    "--snapshot-count=20",
+    "--snapshot-catchup-entries=5",
+];
 
 #[test]
-fn cairns_and_etcds_keep_the_same_users() {
+fn mixed_cluster_replicates_users() {
     let folder = tempfile::tempdir().unwrap();
     let kinds = [
         ("a", Kind::Etcd, vec![]),
@@ -236,21 +243,22 @@ fn cairns_and_etcds_keep_the_same_users() {
         ),
     ];
     let members = kinds.map(|(name, kind, flags)| {
-        let all = SHORT.iter().map(|&flag| flag.to_owned()).chain(flags);
+        let all = SHORT_LOG.iter().map(|&flag| flag.to_owned()).chain(flags);
         Member::new(kind, name).with_flags(all.collect())
     });
     let mut servers = Server::found(folder.path(), &members);
-    for (n, command) in USERS.iter().enumerate() {
-        until_done(&servers[n % 3], command);
+
+    for (n, command) in AUTH_SETUP.iter().enumerate() {
+        retry_until_applied(&servers[n % 3], command);
     }
     for (n, server) in servers.iter().enumerate() {
-        until_ok(server, &["put", &format!("a/{n}"), "1", ANN]);
+        retry_until_ok(server, &["put", &format!("a/{n}"), "1", ANN]);
         let refused = etcdctl(server).run(&["put", "b", "1", ANN]);
         assert!(refused.errors.contains("permission denied"), "{refused:?}");
         let refused = etcdctl(server).run(&["get", "b", "--user=ann:wrong"]);
         let text = "invalid user ID or password";
         assert!(refused.errors.contains(text), "{refused:?}");
-        until_ok(
+        retry_until_ok(
             server,
             &[
                 "role",
@@ -262,53 +270,59 @@ fn cairns_and_etcds_keep_the_same_users() {
             ],
         );
     }
-    agreed(&servers);
+    assert_members_agree(&servers);
+
     // First a Cairn and then the etcd fall behind the leader's log. The leader's snapshot must include the users.
-    for away in [1, 0] {
-        servers[away].stop();
-        let there = (away + 1) % 3;
+    for stopped in [1, 0] {
+        servers[stopped].stop();
+        let running = (stopped + 1) % 3;
         let filler = "x".repeat(4000);
         for n in 0..60 {
-            let key = format!("a/{away}/{n}");
-            until_ok(&servers[there], &["put", &key, &filler, ROOT]);
+            let key = format!("a/{stopped}/{n}");
+            retry_until_ok(&servers[running], &["put", &key, &filler, ROOT]);
         }
-        let role = format!("away{away}");
-        until_done(&servers[there], &["role", "add", &role, ROOT]);
-        until_done(&servers[there], &["user", "grant-role", "ann", &role, ROOT]);
+        let role = format!("away{stopped}");
+        retry_until_applied(&servers[running], &["role", "add", &role, ROOT]);
+        retry_until_applied(
+            &servers[running],
+            &["user", "grant-role", "ann", &role, ROOT],
+        );
         let change = ["user", "passwd", "ann", "--interactive=false", ROOT];
-        let changed = etcdctl(&servers[there]).run_with(&change, "ann\n");
+        let changed = etcdctl(&servers[running]).run_with(&change, "ann\n");
         assert_eq!(changed.code, 0, "{changed:?}");
-        let compact = revision(&servers[there]).to_string();
-        until_ok(&servers[there], &["compaction", &compact, ROOT]);
-        servers[away].restart();
-        until_is(
-            &servers[away],
+        let compact = revision(&servers[running]).to_string();
+        retry_until_ok(&servers[running], &["compaction", &compact, ROOT]);
+
+        servers[stopped].restart();
+        wait_for_output(
+            &servers[stopped],
             &["get", "a/0", "--print-value-only", ANN],
             "1\n",
         );
-        agreed(&servers);
+        assert_members_agree(&servers);
     }
-    until_ok(&servers[1], &["auth", "disable", ROOT]);
+
+    retry_until_ok(&servers[1], &["auth", "disable", ROOT]);
     for server in &servers {
-        until_is(server, &["get", "a/0", "--print-value-only"], "1\n");
+        wait_for_output(server, &["get", "a/0", "--print-value-only"], "1\n");
     }
 }
 
 /// Runs a command that can succeed only once. An earlier attempt that was applied without a response counts as success.
-fn until_done(server: &Server, arguments: &[&str]) {
+fn retry_until_applied(server: &Server, arguments: &[&str]) {
     let began = Instant::now();
     loop {
         let outcome = etcdctl(server).run(arguments);
         if outcome.code == 0 || outcome.errors.contains("already exists") {
             return;
         }
-        assert!(began.elapsed() < LIMIT, "{arguments:?}: {outcome:?}");
+        assert!(began.elapsed() < TIMEOUT, "{arguments:?}: {outcome:?}");
         std::thread::sleep(Duration::from_millis(200));
     }
 }
 
 #[test]
-fn users_move_with_the_data_from_etcd_to_cairn_and_back() {
+fn users_survive_takeover_and_export() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| {
         let path = folder.path().join(name);
@@ -316,13 +330,14 @@ fn users_move_with_the_data_from_etcd_to_cairn_and_back() {
         path
     };
     let first = path("first");
-    let mut etcd = Server::start(Kind::Etcd, &first, &[CHEAP]);
+    let mut etcd = Server::start(Kind::Etcd, &first, &[CHEAP_HASHES]);
     ok(etcdctl(&etcd).run(&["put", "b", "secret"]));
-    for command in USERS {
+    for command in AUTH_SETUP {
         ok(etcdctl(&etcd).run(command));
     }
     ok(etcdctl(&etcd).run(&["put", "a/1", "etcd", ANN]));
-    let check = |server: &Server, by: &str| {
+
+    let check = |server: &Server, marker: &str| {
         let run = |arguments: &[&str]| etcdctl(server).run(arguments);
         let refused = run(&["get", "b"]);
         assert!(refused.errors.contains("user name is empty"), "{refused:?}");
@@ -337,18 +352,20 @@ fn users_move_with_the_data_from_etcd_to_cairn_and_back() {
             ok(run(&["get", "b", "--print-value-only", ANN])),
             "secret\n"
         );
-        ok(run(&["put", "a/1", by, ANN]));
-        ok(run(&["role", "add", by, ROOT]));
+        ok(run(&["put", "a/1", marker, ANN]));
+        ok(run(&["role", "add", marker, ROOT]));
         (
             ok(run(&["role", "list", ROOT])),
             ok(run(&["role", "get", "r", ROOT])),
             ok(run(&["auth", "status"])),
         )
     };
+
     etcd.stop();
-    let mut cairn = Server::start(Kind::Cairn, &first, &[CHEAP]);
+    let mut cairn = Server::start(Kind::Cairn, &first, &[CHEAP_HASHES]);
     let on_cairn = check(&cairn, "cairn");
     assert_eq!(on_cairn.0, "cairn\nr\n");
+
     // A restart, and one more user whose password Cairn hashed.
     cairn.kill();
     cairn.restart();
@@ -356,10 +373,11 @@ fn users_move_with_the_data_from_etcd_to_cairn_and_back() {
     ok(etcdctl(&cairn).run(&add));
     ok(etcdctl(&cairn).run(&["user", "grant-role", "bob", "r", ROOT]));
     cairn.stop();
+
     let second = path("second");
     let exported = export(&first.join("data"), &second.join("data"));
     assert!(exported.status.success(), "{exported:?}");
-    let etcd = Server::start(Kind::Etcd, &second, &[CHEAP]);
+    let etcd = Server::start(Kind::Etcd, &second, &[CHEAP_HASHES]);
     let on_etcd = check(&etcd, "etcd");
     assert_eq!(on_etcd.0, "cairn\netcd\nr\n");
     assert_eq!(on_etcd.1, on_cairn.1);
@@ -368,25 +386,30 @@ fn users_move_with_the_data_from_etcd_to_cairn_and_back() {
 }
 
 /// Runs etcdctl with a certificate.
-fn with_certificate(url: &str, ca: &Path, shown: &KeyFiles, arguments: &[&str]) -> (i32, String) {
+fn with_certificate(
+    url: &str,
+    ca: &Path,
+    identity: &KeyFiles,
+    arguments: &[&str],
+) -> (i32, String) {
     let output = Command::new(tool("etcdctl"))
         .args(arguments)
         .arg(format!("--cacert={}", ca.display()))
-        .arg(format!("--cert={}", shown.certificate.display()))
-        .arg(format!("--key={}", shown.key.display()))
+        .arg(format!("--cert={}", identity.certificate.display()))
+        .arg(format!("--key={}", identity.key.display()))
         .env_clear()
         .env("ETCDCTL_ENDPOINTS", url)
         .output()
         .unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    let errors = errors.lines().filter(|line| !line.starts_with('{'));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let errors = stderr.lines().filter(|line| !line.starts_with('{'));
     let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
     text.extend(errors.map(|line| format!("{line}\n")));
     (output.status.code().unwrap_or(-1), text)
 }
 
 #[test]
-fn certificates_name_users() {
+fn certificate_common_name_selects_user() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new("ca");
     let bundle = folder.path().join("ca.crt");
@@ -399,7 +422,8 @@ fn certificates_name_users() {
         ca.issue(folder.path(), file, &issue)
     };
     let server = issue("server", "server");
-    let shown = ["root", "tls", "nosuch"].map(|name| issue(name, name));
+    let identities = ["root", "tls", "nosuch"].map(|name| issue(name, name));
+
     let results = [Kind::Cairn, Kind::Etcd].map(|kind| {
         let flag = |name: &str, path: &Path| format!("--{name}={}", path.display());
         let flags = vec![
@@ -410,15 +434,16 @@ fn certificates_name_users() {
             flag("peer-cert-file", &server.certificate),
             flag("peer-key-file", &server.key),
             flag("peer-trusted-ca-file", &bundle),
-            CHEAP.to_owned(),
+            CHEAP_HASHES.to_owned(),
         ];
         let member = Member::new(kind, &format!("{kind:?}")).with_tls(flags);
         let mut server = member.launch(folder.path(), &[&member], "new");
         server.wait_ready();
+
         let run = |user: usize, arguments: &[&str]| {
-            with_certificate(server.url(), &bundle, &shown[user], arguments)
+            with_certificate(server.url(), &bundle, &identities[user], arguments)
         };
-        for command in USERS {
+        for command in AUTH_SETUP {
             let (code, text) = run(1, command);
             assert_eq!(code, 0, "{kind:?}: {command:?}: {text}");
         }
@@ -443,14 +468,15 @@ fn certificates_name_users() {
 
 /// A client logs in at one member, and sends its calls to all of them.
 #[tokio::test]
-async fn a_simple_token_of_one_member_is_valid_on_the_others() {
+async fn simple_token_is_valid_on_all_members() {
     let folder = tempfile::tempdir().unwrap();
     let kinds = [Kind::Cairn, Kind::Cairn, Kind::Etcd];
-    let member =
-        |at: usize| Member::new(kinds[at], &format!("m{at}")).with_flags(vec![CHEAP.to_owned()]);
+    let member = |index: usize| {
+        Member::new(kinds[index], &format!("m{index}")).with_flags(vec![CHEAP_HASHES.to_owned()])
+    };
     let servers = Server::found(folder.path(), &[0, 1, 2].map(member));
-    for command in USERS {
-        until_done(&servers[0], command);
+    for command in AUTH_SETUP {
+        retry_until_applied(&servers[0], command);
     }
     let login = AuthenticateRequest {
         name: "ann".to_owned(),
@@ -458,11 +484,11 @@ async fn a_simple_token_of_one_member_is_valid_on_the_others() {
     };
     for issuer in &servers {
         let mut auth = AuthClient::new(client::channel(issuer.url()));
-        let answer =
+        let response =
             client::eventually("a login", async || auth.authenticate(login.clone()).await).await;
-        let token = format!("--auth-jwt-token={}", answer.into_inner().token);
+        let token = format!("--auth-jwt-token={}", response.into_inner().token);
         for server in &servers {
-            until_ok(server, &["get", "b", &token]);
+            retry_until_ok(server, &["get", "b", &token]);
         }
     }
 }

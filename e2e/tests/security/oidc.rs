@@ -21,23 +21,24 @@ use tonic::Request;
 use self::issuer::{AUDIENCE, Issuer, refusals};
 
 const ROOT: &str = "--user=root:pw";
-const INVALID: &str = "Error: etcdserver: invalid auth token\n";
+const INVALID_TOKEN_ERROR: &str = "Error: etcdserver: invalid auth token\n";
 
 /// One member that trusts one issuer, with the users of [`enable_auth`].
-struct Site {
+struct Fixture {
     server: Server,
     issuer: Issuer,
     folder: TempDir,
 }
 
-impl Site {
-    /// `entry` are more lines for the issuer's entry in the file.
+impl Fixture {
+    /// `entry` has more lines for the issuer's entry in the file.
     fn start(key: &str, entry: &[&str], flags: &[&str]) -> Self {
-        let (issuer, folder) = (Issuer::start(&[key]), tempfile::tempdir().unwrap());
+        let issuer = Issuer::start(&[key]);
+        let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("oidc.yaml");
         issuer.write_file(&file, AUDIENCE, entry);
-        let own = [&*flag(&file), "--bcrypt-cost=4"];
-        let server = Server::start(Kind::Cairn, folder.path(), &[&own, flags].concat());
+        let common = [&*oidc_flag(&file), "--bcrypt-cost=4"];
+        let server = Server::start(Kind::Cairn, folder.path(), &[&common, flags].concat());
         enable_auth(&server);
         Self {
             server,
@@ -57,7 +58,7 @@ impl Site {
     /// Checks that the client learns only that a token is invalid, and the log why.
     #[track_caller]
     fn assert_refused(&self, token: &str, reason: &str) {
-        assert_eq!(self.put(token).errors, INVALID);
+        assert_eq!(self.put(token).errors, INVALID_TOKEN_ERROR);
         let log = self.server.log();
         assert_eq!(refusals(&log).last().unwrap()["reason"], reason, "{log}");
         assert!(!log.contains(token.split('.').nth(1).unwrap()));
@@ -76,14 +77,15 @@ impl Site {
     #[track_caller]
     fn metric(&self, series: &str) -> f64 {
         let (_, text) = page(self.port(), "/metrics").unwrap();
-        let value = text
-            .lines()
-            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-        value.unwrap().parse().unwrap()
+        text.lines()
+            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '))
+            .unwrap()
+            .parse()
+            .unwrap()
     }
 }
 
-fn flag(file: &Path) -> String {
+fn oidc_flag(file: &Path) -> String {
     format!("--cairn-oidc-file={}", file.display())
 }
 

@@ -44,7 +44,7 @@ fn port(server: &Server) -> u16 {
     server.url().rsplit(':').next().unwrap().parse().unwrap()
 }
 
-/// Posts to the JSON gateway. Returns the head of the response in lower case, and its body.
+/// Posts to the REST gateway. Returns the head of the response in lower case, and its body.
 fn post(server: &Server, path: &str, body: &str) -> (String, Value) {
     let mut stream = TcpStream::connect(("127.0.0.1", port(server))).unwrap();
     let length = body.len();

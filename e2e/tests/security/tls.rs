@@ -31,15 +31,15 @@ mod chains;
 mod odd;
 
 /// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one call may take.
-const CALL: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client's certificate and CA bundle.
 #[derive(Clone, Debug)]
 struct Client {
     ca: PathBuf,
-    shown: Option<KeyFiles>,
+    identity: Option<KeyFiles>,
 }
 
 /// A TLS connection to a server, for HTTP/2 or HTTP/1.1.
@@ -49,9 +49,9 @@ async fn connect(
     alpn: &'static str,
 ) -> std::io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
     let options = Options {
-        certificate: client.shown.as_ref().map(|shown| Pair {
-            certificate: shown.certificate.clone(),
-            key: shown.key.clone(),
+        certificate: client.identity.as_ref().map(|identity| Pair {
+            certificate: identity.certificate.clone(),
+            key: identity.key.clone(),
         }),
         trusted_ca: Some(client.ca.clone()),
         ..Options::default()
@@ -73,11 +73,12 @@ fn port(url: &str) -> u16 {
 
 /// A channel that connects at its first call, and reads the files at that time.
 fn channel(client: &Client, url: &str) -> Channel {
-    let (client, port) = (client.clone(), port(url));
+    let client = client.clone();
+    let port = port(url);
     // The scheme is plain, because the connector does the TLS handshake in place of tonic.
-    let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}")).unwrap();
-    endpoint
-        .timeout(CALL)
+    Endpoint::from_shared(format!("http://127.0.0.1:{port}"))
+        .unwrap()
+        .timeout(CALL_TIMEOUT)
         .connect_with_connector_lazy(service_fn(move |_: Uri| {
             let client = client.clone();
             async move { connect(&client, port, "h2").await.map(TokioIo::new) }
@@ -92,8 +93,8 @@ async fn eventually<T, E: std::fmt::Debug>(
     let began = Instant::now();
     loop {
         match call().await {
-            Ok(answer) => return answer,
-            Err(error) => assert!(began.elapsed() < LIMIT, "{what}: {error:?}"),
+            Ok(response) => return response,
+            Err(error) => assert!(began.elapsed() < TIMEOUT, "{what}: {error:?}"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -105,8 +106,8 @@ async fn put(client: &Client, url: &str, key: &str) -> Result<i64, tonic::Status
         value: "v".into(),
         ..PutRequest::default()
     };
-    let answer = KvClient::new(channel(client, url)).put(request).await?;
-    Ok(answer.into_inner().header.unwrap().revision)
+    let response = KvClient::new(channel(client, url)).put(request).await?;
+    Ok(response.into_inner().header.unwrap().revision)
 }
 
 async fn count(client: &Client, url: &str) -> Result<i64, tonic::Status> {
@@ -116,8 +117,8 @@ async fn count(client: &Client, url: &str) -> Result<i64, tonic::Status> {
         count_only: true,
         ..RangeRequest::default()
     };
-    let answer = KvClient::new(channel(client, url)).range(request).await?;
-    Ok(answer.into_inner().count)
+    let response = KvClient::new(channel(client, url)).range(request).await?;
+    Ok(response.into_inner().count)
 }
 
 /// Runs etcdctl.
@@ -131,15 +132,15 @@ fn etcdctl(client: &Client, url: &str, arguments: &[&str]) -> Output {
         "--command-timeout=10s",
     ]);
     command.arg("--cacert").arg(&client.ca);
-    if let Some(shown) = &client.shown {
-        command.arg("--cert").arg(&shown.certificate);
-        command.arg("--key").arg(&shown.key);
+    if let Some(identity) = &client.identity {
+        command.arg("--cert").arg(&identity.certificate);
+        command.arg("--key").arg(&identity.key);
     }
     command.args(arguments).output().unwrap()
 }
 
 /// The output of an etcdctl command that must succeed.
-fn ctl(client: &Client, url: &str, arguments: &[&str]) -> String {
+fn etcdctl_ok(client: &Client, url: &str, arguments: &[&str]) -> String {
     let output = etcdctl(client, url, arguments);
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{arguments:?}: {errors}");
@@ -151,13 +152,13 @@ async fn get(client: &Client, port: u16, path: &str) -> std::io::Result<String> 
     let mut stream = connect(client, port, "http/1.1").await?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // Servers may omit the TLS close_notify.
-    let _ = stream.read_to_end(&mut answer).await;
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    match answer.split_once("\r\n\r\n") {
+    let _ = stream.read_to_end(&mut response).await;
+    let response = String::from_utf8_lossy(&response).into_owned();
+    match response.split_once("\r\n\r\n") {
         Some((_, body)) => Ok(body.to_owned()),
-        None => Err(std::io::Error::other(format!("no answer: {answer:?}"))),
+        None => Err(std::io::Error::other(format!("no answer: {response:?}"))),
     }
 }
 
@@ -167,13 +168,13 @@ fn flag(name: &str, path: &Path) -> String {
 }
 
 /// Files of a cluster: one CA for clients and members, as etcd's guides have it.
-struct Files {
+struct Pki {
     folder: tempfile::TempDir,
     ca: Authority,
     bundle: PathBuf,
 }
 
-impl Files {
+impl Pki {
     fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let ca = Authority::new("ca");
@@ -199,7 +200,7 @@ impl Files {
         };
         Client {
             ca: self.bundle.clone(),
-            shown: Some(self.issue("client", &root)),
+            identity: Some(self.issue("client", &root)),
         }
     }
 
@@ -208,14 +209,14 @@ impl Files {
     }
 
     /// All flags for mutual TLS with clients and peers.
-    fn mutual(&self, shown: &KeyFiles) -> Vec<String> {
+    fn mutual_tls_flags(&self, identity: &KeyFiles) -> Vec<String> {
         vec![
-            flag("cert-file", &shown.certificate),
-            flag("key-file", &shown.key),
+            flag("cert-file", &identity.certificate),
+            flag("key-file", &identity.key),
             flag("trusted-ca-file", &self.bundle),
             "--client-cert-auth".to_owned(),
-            flag("peer-cert-file", &shown.certificate),
-            flag("peer-key-file", &shown.key),
+            flag("peer-cert-file", &identity.certificate),
+            flag("peer-key-file", &identity.key),
             flag("peer-trusted-ca-file", &self.bundle),
             "--peer-client-cert-auth".to_owned(),
             // A busy machine must not change leaders while requests are counted.
@@ -245,23 +246,23 @@ async fn agree(client: &Client, urls: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_trust_only_each_other() {
-    let files = Files::new();
-    let client = files.client();
+async fn mutual_tls_rejects_untrusted_clients_and_peers() {
+    let pki = Pki::new();
+    let client = pki.client();
     let members = ["a", "b", "c"].map(|name| {
-        let mut flags = files.mutual(&files.certificate(name));
+        let mut flags = pki.mutual_tls_flags(&pki.certificate(name));
         flags.push("--peer-cert-allowed-cn=member".to_owned());
         Member::new(Kind::Cairn, name).with_tls(flags)
     });
-    let servers = Server::found(files.path(), &members);
+    let servers = Server::found(pki.path(), &members);
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
     for url in &urls {
         put(&client, url, url).await.unwrap();
     }
     assert_eq!(count(&client, urls[2]).await.unwrap(), 3);
     let list = urls.join(",");
-    ctl(&client, &list, &["endpoint", "health"]);
-    ctl(&client, &list, &["put", "by", "etcdctl"]);
+    etcdctl_ok(&client, &list, &["endpoint", "health"]);
+    etcdctl_ok(&client, &list, &["put", "by", "etcdctl"]);
     agree(&client, &urls).await;
     for server in &servers {
         let log = server.log();
@@ -271,22 +272,26 @@ async fn three_members_trust_only_each_other() {
             .filter(|line| line.contains("rejected connection"))
         {
             // etcdctl exits after the response of one endpoint, also during its handshakes with the others.
-            let has_left = line.contains("Connection reset") || line.contains("Broken pipe");
-            assert!(has_left && line.contains("on client endpoint"), "{log}");
+            let has_disconnected =
+                line.contains("Connection reset") || line.contains("Broken pipe");
+            assert!(
+                has_disconnected && line.contains("on client endpoint"),
+                "{log}"
+            );
         }
     }
 
     // Clients without a certificate, with a certificate of another CA, or without TLS are rejected.
-    let bare = Client {
-        shown: None,
+    let anonymous = Client {
+        identity: None,
         ..client.clone()
     };
     let other = Authority::new("ca");
     let foreign = Client {
-        shown: Some(other.issue(files.path(), "foreign", &Issue::default())),
+        identity: Some(other.issue(pki.path(), "foreign", &Issue::default())),
         ..client.clone()
     };
-    for refused in [&bare, &foreign] {
+    for refused in [&anonymous, &foreign] {
         put(refused, urls[0], "k").await.unwrap_err();
         assert!(
             !etcdctl(refused, urls[0], &["put", "k", "v"])
@@ -295,7 +300,7 @@ async fn three_members_trust_only_each_other() {
         );
     }
     let plain = Endpoint::from_shared(urls[0].replacen("https", "http", 1)).unwrap();
-    let mut plain = KvClient::new(plain.timeout(CALL).connect_lazy());
+    let mut plain = KvClient::new(plain.timeout(CALL_TIMEOUT).connect_lazy());
     plain.put(PutRequest::default()).await.unwrap_err();
     assert!(
         servers[0]
@@ -308,11 +313,11 @@ async fn three_members_trust_only_each_other() {
         name: "stranger",
         ..Issue::default()
     };
-    let shown = files.issue("d", &stranger);
-    let stranger = Member::new(Kind::Cairn, "d").with_tls(files.mutual(&shown));
+    let identity = pki.issue("d", &stranger);
+    let stranger = Member::new(Kind::Cairn, "d").with_tls(pki.mutual_tls_flags(&identity));
     let with_stranger: Vec<&Member> = members.iter().chain([&stranger]).collect();
-    let stranger = stranger.launch(files.path(), &with_stranger, "existing");
-    wait_for(
+    let stranger = stranger.launch(pki.path(), &with_stranger, "existing");
+    wait_for_log(
         &stranger,
         "could not ask the existing cluster for its members",
     )
@@ -328,61 +333,71 @@ async fn three_members_trust_only_each_other() {
 /// The operator's steps to enable TLS: each member accepts both schemes, all learn the new URLs, and each member
 /// accepts only TLS. Both schemes work until the last step.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_change_to_tls_one_after_the_other() {
-    let files = Files::new();
-    let client = files.client();
+async fn members_switch_to_tls_one_by_one() {
+    let pki = Pki::new();
+    let client = pki.client();
     let plain = async |port: u16| {
         let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}")).unwrap();
         let request = PutRequest {
             key: "plain".into(),
             ..PutRequest::default()
         };
-        let mut kv = KvClient::new(endpoint.timeout(CALL).connect_lazy());
-        kv.put(request).await
+        KvClient::new(endpoint.timeout(CALL_TIMEOUT).connect_lazy())
+            .put(request)
+            .await
     };
+
     let names = ["a", "b", "c"];
     let members = names.map(|name| (Member::new(Kind::Cairn, name), free_port()));
     let all: Vec<&Member> = members.iter().map(|(member, _)| member).collect();
     // If a flag is given twice, the last value wins.
-    let launch = |at: usize, schemes: &[&str]| {
-        let (member, own) = &members[at];
+    let launch = |index: usize, schemes: &[&str]| {
+        let (member, client_port) = &members[index];
         let listen = |port: u16| {
-            let urls = schemes.iter();
-            let urls: Vec<String> = urls
+            let urls: Vec<String> = schemes
+                .iter()
                 .map(|scheme| format!("{scheme}://127.0.0.1:{port}"))
                 .collect();
             urls.join(",")
         };
         let mut flags = vec![
-            format!("--listen-client-urls={}", listen(*own)),
-            format!("--advertise-client-urls={}://127.0.0.1:{own}", schemes[0]),
+            format!("--listen-client-urls={}", listen(*client_port)),
+            format!(
+                "--advertise-client-urls={}://127.0.0.1:{client_port}",
+                schemes[0]
+            ),
             format!("--listen-peer-urls={}", listen(port(member.peer_url()))),
         ];
         if schemes != ["http"] {
-            flags.extend(files.mutual(&files.certificate(names[at])));
+            flags.extend(pki.mutual_tls_flags(&pki.certificate(names[index])));
         }
-        let member = member.clone().with_flags(flags);
-        member.launch(files.path(), &all, "new")
+        member
+            .clone()
+            .with_flags(flags)
+            .launch(pki.path(), &all, "new")
     };
-    let mut servers: Vec<Server> = (0..3).map(|at| launch(at, &["http"])).collect();
+
+    let mut servers: Vec<Server> = (0..3).map(|index| launch(index, &["http"])).collect();
     servers.iter_mut().for_each(Server::wait_ready);
     let urls = members
         .each_ref()
         .map(|(_, port)| format!("https://127.0.0.1:{port}"));
-    for at in 0..3 {
-        servers[at].stop();
-        servers[at] = launch(at, &["http", "https"]);
-        servers[at].wait_ready();
+
+    for index in 0..3 {
+        servers[index].stop();
+        servers[index] = launch(index, &["http", "https"]);
+        servers[index].wait_ready();
         for (_, port) in &members {
             eventually("plain", async || plain(*port).await).await;
         }
-        put(&client, &urls[at], "secured").await.unwrap();
+        put(&client, &urls[index], "secured").await.unwrap();
     }
-    let list = ctl(&client, &urls[0], &["member", "list"]);
+
+    let list = etcdctl_ok(&client, &urls[0], &["member", "list"]);
     for line in list.lines() {
         let fields: Vec<&str> = line.split(", ").collect();
         let secured = format!("--peer-urls={}", fields[3].replacen("http", "https", 1));
-        ctl(
+        etcdctl_ok(
             &client,
             &urls[0],
             &["member", "update", fields[0], &secured],
@@ -392,14 +407,15 @@ async fn members_change_to_tls_one_after_the_other() {
             put(&client, url, "secured").await.unwrap();
         }
     }
-    for at in 0..3 {
-        servers[at].stop();
-        servers[at] = launch(at, &["https"]);
-        servers[at].wait_ready();
+
+    for index in 0..3 {
+        servers[index].stop();
+        servers[index] = launch(index, &["https"]);
+        servers[index].wait_ready();
         for url in &urls {
             eventually("secured", async || put(&client, url, "secured").await).await;
         }
-        plain(members[at].1).await.unwrap_err();
+        plain(members[index].1).await.unwrap_err();
     }
     agree(&client, &urls.each_ref().map(String::as_str)).await;
     for server in &servers {
@@ -408,25 +424,29 @@ async fn members_change_to_tls_one_after_the_other() {
     }
 }
 
-async fn wait_for(server: &Server, word: &str) {
+async fn wait_for_log(server: &Server, expected: &str) {
     let began = Instant::now();
-    while !server.log().contains(word) {
-        assert!(began.elapsed() < LIMIT, "no {word:?} in:\n{}", server.log());
+    while !server.log().contains(expected) {
+        assert!(
+            began.elapsed() < TIMEOUT,
+            "no {expected:?} in:\n{}",
+            server.log()
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cairn_and_real_etcds_make_one_secured_cluster() {
-    let files = Files::new();
-    let client = files.client();
+async fn cairn_and_etcd_form_mutual_tls_cluster() {
+    let pki = Pki::new();
+    let client = pki.client();
     let kinds = [("a", Kind::Etcd), ("b", Kind::Etcd), ("c", Kind::Cairn)];
     let members = kinds.map(|(name, kind)| {
-        let mut flags = files.mutual(&files.certificate(name));
+        let mut flags = pki.mutual_tls_flags(&pki.certificate(name));
         flags.push("--peer-cert-allowed-hostname=localhost".to_owned());
         Member::new(kind, name).with_tls(flags)
     });
-    let servers = Server::found(files.path(), &members);
+    let servers = Server::found(pki.path(), &members);
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
     for url in &urls {
         put(&client, url, url).await.unwrap();
@@ -441,25 +461,33 @@ async fn cairn_and_real_etcds_make_one_secured_cluster() {
         .await
         .unwrap()
         .into_inner();
-    let own = status.header.unwrap().member_id;
-    if status.leader != own {
-        let of = async |url: &str| -> u64 {
+    let cairn_id = status.header.unwrap().member_id;
+    if status.leader != cairn_id {
+        let member_id_of = async |url: &str| -> u64 {
             let mut maintenance = MaintenanceClient::new(channel(&client, url));
-            let status = maintenance.status(StatusRequest {}).await.unwrap();
-            status.into_inner().header.unwrap().member_id
+            maintenance
+                .status(StatusRequest {})
+                .await
+                .unwrap()
+                .into_inner()
+                .header
+                .unwrap()
+                .member_id
         };
         let mut leader = urls[0];
-        if of(urls[1]).await == status.leader {
+        if member_id_of(urls[1]).await == status.leader {
             leader = urls[1];
         }
         let mut maintenance = MaintenanceClient::new(channel(&client, leader));
-        let to = MoveLeaderRequest { target_id: own };
+        let to = MoveLeaderRequest {
+            target_id: cairn_id,
+        };
         eventually("move", async || maintenance.move_leader(to).await).await;
     }
     for url in &urls {
         eventually("put", async || put(&client, url, "after").await).await;
     }
-    let table = ctl(&client, &urls.join(","), &["endpoint", "status"]);
+    let table = etcdctl_ok(&client, &urls.join(","), &["endpoint", "status"]);
     assert_eq!(table.lines().count(), 3, "{table}");
     agree(&client, &urls).await;
     for server in &servers {
@@ -472,34 +500,36 @@ async fn cairn_and_real_etcds_make_one_secured_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_make_their_own_certificates_meet_etcds_that_do() {
-    let files = Files::new();
+async fn auto_tls_works_in_mixed_cluster() {
+    let pki = Pki::new();
     let flags = ["--auto-tls", "--peer-auto-tls"]
         .map(str::to_owned)
         .to_vec();
     let members = [("a", Kind::Etcd), ("b", Kind::Cairn)]
         .map(|(name, kind)| Member::new(kind, name).with_tls(flags.clone()));
-    let mut servers = Server::found(files.path(), &members);
+    let mut servers = Server::found(pki.path(), &members);
+
     // Clients find the certificate where etcd's charts look for it.
     for (server, name) in servers.iter().zip(["a", "b"]) {
         let client = Client {
-            ca: files.path().join(name).join("fixtures/client/cert.pem"),
-            shown: None,
+            ca: pki.path().join(name).join("fixtures/client/cert.pem"),
+            identity: None,
         };
-        ctl(&client, server.url(), &["put", name, "v"]);
-        let table = ctl(
+        etcdctl_ok(&client, server.url(), &["put", name, "v"]);
+        let table = etcdctl_ok(
             &client,
             server.url(),
             &["get", "", "--prefix", "--keys-only"],
         );
         assert!(table.contains(name), "{table}");
-        let folder = files.path().join(name).join("fixtures/peer");
+        let folder = pki.path().join(name).join("fixtures/peer");
         for file in ["cert.pem", "key.pem"] {
             assert!(folder.join(file).exists(), "{file} of {name}");
         }
     }
+
     // The same certificate after a restart.
-    let path = files.path().join("b/fixtures/client/cert.pem");
+    let path = pki.path().join("b/fixtures/client/cert.pem");
     let before = fs::read(&path).unwrap();
     servers[1].stop();
     servers[1].restart();
@@ -507,8 +537,8 @@ async fn members_that_make_their_own_certificates_meet_etcds_that_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn both_kinds_let_in_the_same() {
-    let files = Files::new();
+async fn client_certificates_are_accepted_as_by_etcd() {
+    let pki = Pki::new();
     let good = Issue {
         name: "root",
         hosts: vec!["allowed.example", "b.example"],
@@ -558,99 +588,104 @@ async fn both_kinds_let_in_the_same() {
             false,
         ),
     ];
-    let list = files.path().join("crl");
-    replace(&list, &files.ca.revoke(&[200, 201]));
+
+    let crl = pki.path().join("crl");
+    replace(&crl, &pki.ca.revoke(&[200, 201]));
     for kind in [Kind::Etcd, Kind::Cairn] {
         let name = format!("{kind:?}");
-        let mut flags = files.mutual(&files.certificate(&name));
-        flags.push(flag("client-crl-file", &list));
+        let mut flags = pki.mutual_tls_flags(&pki.certificate(&name));
+        flags.push(flag("client-crl-file", &crl));
         flags.push("--client-cert-allowed-hostname=x.example,allowed.example".to_owned());
-        let server = start(&Member::new(kind, &name).with_tls(flags), files.path());
+        let server = start(&Member::new(kind, &name).with_tls(flags), pki.path());
         for (file, issue, expected) in &cases {
             let client = Client {
-                ca: files.bundle.clone(),
-                shown: Some(files.issue(file, issue)),
+                ca: pki.bundle.clone(),
+                identity: Some(pki.issue(file, issue)),
             };
-            let answer = get(&client, port(server.url()), "/version").await;
-            let is_let_in = answer.is_ok_and(|answer| answer.contains("etcdserver"));
-            assert_eq!(is_let_in, *expected, "{file} at {kind:?}");
+            let response = get(&client, port(server.url()), "/version").await;
+            let is_accepted = response.is_ok_and(|response| response.contains("etcdserver"));
+            assert_eq!(is_accepted, *expected, "{file} at {kind:?}");
         }
     }
 }
 
 /// A member may use different certificates as a peer client and as a peer server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_may_call_with_certificates_of_their_own() {
-    let files = Files::new();
-    let answers = Issue {
+async fn separate_peer_client_certificate_works() {
+    let pki = Pki::new();
+    let serving = Issue {
         for_clients: false,
         ..Issue::default()
     };
-    let answers = files.issue("answers", &answers);
-    let calls = files.certificate("calls");
+    let serving = pki.issue("answers", &serving);
+    let dialing = pki.certificate("calls");
     let flags = vec![
-        flag("cert-file", &answers.certificate),
-        flag("key-file", &answers.key),
-        flag("peer-cert-file", &answers.certificate),
-        flag("peer-key-file", &answers.key),
-        flag("peer-client-cert-file", &calls.certificate),
-        flag("peer-client-key-file", &calls.key),
-        flag("peer-trusted-ca-file", &files.bundle),
+        flag("cert-file", &serving.certificate),
+        flag("key-file", &serving.key),
+        flag("peer-cert-file", &serving.certificate),
+        flag("peer-key-file", &serving.key),
+        flag("peer-client-cert-file", &dialing.certificate),
+        flag("peer-client-key-file", &dialing.key),
+        flag("peer-trusted-ca-file", &pki.bundle),
         "--peer-client-cert-auth".to_owned(),
     ];
     let members = [("a", Kind::Etcd), ("b", Kind::Cairn), ("c", Kind::Cairn)]
         .map(|(name, kind)| Member::new(kind, name).with_tls(flags.clone()));
-    let servers = Server::found(files.path(), &members);
+    let servers = Server::found(pki.path(), &members);
     let client = Client {
-        ca: files.bundle.clone(),
-        shown: None,
+        ca: pki.bundle.clone(),
+        identity: None,
     };
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
     agree(&client, &urls).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_of_both_kinds_let_in_the_same() {
-    let files = Files::new();
+async fn peer_certificates_are_accepted_as_by_etcd() {
+    let pki = Pki::new();
     let issue = |file, serial, hosts| {
         let issue = Issue {
             serial,
             hosts,
             ..Issue::default()
         };
-        files.issue(file, &issue)
+        pki.issue(file, &issue)
     };
-    let shown = [
+    let identity = [
         issue("good", 5, vec!["127.0.0.1"]),
         issue("revoked", 200, vec!["127.0.0.1"]),
         issue("from-elsewhere", 6, vec!["10.1.2.3"]),
     ];
-    let list = files.path().join("crl");
-    replace(&list, &files.ca.revoke(&[200]));
-    for (skips, expected) in [(false, [true, false, false]), (true, [true, false, true])] {
+
+    let crl = pki.path().join("crl");
+    replace(&crl, &pki.ca.revoke(&[200]));
+    for (skips_san_check, expected) in [(false, [true, false, false]), (true, [true, false, true])]
+    {
         for kind in [Kind::Etcd, Kind::Cairn] {
-            let name = format!("{kind:?}-{skips}");
-            let mut flags = files.mutual(&files.certificate(&name));
-            flags.push(flag("peer-crl-file", &list));
-            flags.push(format!("--peer-skip-client-san-verification={skips}"));
+            let name = format!("{kind:?}-{skips_san_check}");
+            let mut flags = pki.mutual_tls_flags(&pki.certificate(&name));
+            flags.push(flag("peer-crl-file", &crl));
+            flags.push(format!(
+                "--peer-skip-client-san-verification={skips_san_check}"
+            ));
             let member = Member::new(kind, &name).with_tls(flags);
-            let _server = start(&member, files.path());
-            let mut let_in = Vec::new();
-            for shown in &shown {
+            let _server = start(&member, pki.path());
+            let mut accepted = Vec::new();
+            for identity in &identity {
                 let client = Client {
-                    ca: files.bundle.clone(),
-                    shown: Some(shown.clone()),
+                    ca: pki.bundle.clone(),
+                    identity: Some(identity.clone()),
                 };
-                let answer = get(&client, port(member.peer_url()), "/version").await;
-                let_in.push(answer.is_ok_and(|answer| answer.contains("etcdserver")));
+                let response = get(&client, port(member.peer_url()), "/version").await;
+                accepted.push(response.is_ok_and(|response| response.contains("etcdserver")));
             }
-            assert_eq!(let_in, expected, "{name}");
+            assert_eq!(accepted, expected, "{name}");
         }
     }
 }
 
 /// Starts a server that should not start, and returns what it wrote.
-fn refusal(kind: Kind, folder: &Path, flags: &[String]) -> String {
+fn failed_start_log(kind: Kind, folder: &Path, flags: &[String]) -> String {
     let data = folder.join("refused");
     let _ = fs::remove_dir_all(&data);
     let log = folder.join("refused.log");
@@ -663,12 +698,13 @@ fn refusal(kind: Kind, folder: &Path, flags: &[String]) -> String {
         .stderr(file)
         .spawn()
         .unwrap();
+
     let began = Instant::now();
     let status = loop {
         if let Some(status) = child.try_wait().unwrap() {
             break status;
         }
-        if began.elapsed() > LIMIT {
+        if began.elapsed() > TIMEOUT {
             let _ = child.kill();
             let _ = child.wait();
             panic!(
@@ -683,29 +719,29 @@ fn refusal(kind: Kind, folder: &Path, flags: &[String]) -> String {
     log
 }
 
+/// The flags of a single member on free ports, with these schemes for clients and peers.
+fn listen_flags(clients: &str, peers: &str) -> Vec<String> {
+    let client = free_port();
+    let peer = free_port();
+    vec![
+        "--name=m".to_owned(),
+        format!("--listen-client-urls={clients}://127.0.0.1:{client}"),
+        format!("--advertise-client-urls={clients}://127.0.0.1:{client}"),
+        format!("--listen-peer-urls={peers}://127.0.0.1:{peer}"),
+        format!("--initial-advertise-peer-urls={peers}://127.0.0.1:{peer}"),
+        format!("--initial-cluster=m={peers}://127.0.0.1:{peer}"),
+    ]
+}
+
 #[test]
-fn what_cannot_be_secured_does_not_start_and_says_why() {
-    let files = Files::new();
-    let shown = files.certificate("server");
-    let other = files.certificate("other");
-    let text = files.path().join("text");
-    replace(&text, b"no certificate");
-    let missing = files.path().join("missing");
-    let (client, peer) = (free_port(), free_port());
-    let listen = |clients: &str, peers: &str| {
-        vec![
-            "--name=m".to_owned(),
-            format!("--listen-client-urls={clients}://127.0.0.1:{client}"),
-            format!("--advertise-client-urls={clients}://127.0.0.1:{client}"),
-            format!("--listen-peer-urls={peers}://127.0.0.1:{peer}"),
-            format!("--initial-advertise-peer-urls={peers}://127.0.0.1:{peer}"),
-            format!("--initial-cluster=m={peers}://127.0.0.1:{peer}"),
-        ]
-    };
-    let cert = flag("cert-file", &shown.certificate);
-    let key = flag("key-file", &shown.key);
-    let word = str::to_owned;
-    // Both kinds, with etcd's messages.
+fn invalid_tls_flags_fail_with_etcd_messages() {
+    let pki = Pki::new();
+    let identity = pki.certificate("server");
+    let cert = flag("cert-file", &identity.certificate);
+    let key = flag("key-file", &identity.key);
+    let owned = str::to_owned;
+
+    // The schemes for clients and for peers, the flags, and etcd's message.
     for (clients, peers, flags, expected) in [
         (
             "https",
@@ -731,7 +767,7 @@ fn what_cannot_be_secured_does_not_start_and_says_why() {
             vec![
                 cert.clone(),
                 key.clone(),
-                flag("client-cert-file", &shown.certificate),
+                flag("client-cert-file", &identity.certificate),
             ],
             "ClientKeyFile and ClientCertFile must both be present or both absent",
         ),
@@ -739,23 +775,23 @@ fn what_cannot_be_secured_does_not_start_and_says_why() {
             "http",
             "https",
             vec![
-                flag("peer-cert-file", &shown.certificate),
-                flag("peer-key-file", &shown.key),
-                word("--peer-cert-allowed-cn=a"),
-                word("--peer-cert-allowed-hostname=b"),
+                flag("peer-cert-file", &identity.certificate),
+                flag("peer-key-file", &identity.key),
+                owned("--peer-cert-allowed-cn=a"),
+                owned("--peer-cert-allowed-hostname=b"),
             ],
             "AllowedCNs and AllowedHostnames are mutually exclusive",
         ),
         (
             "https",
             "http",
-            vec![cert.clone(), key.clone(), word("--cipher-suites=NOPE")],
+            vec![cert.clone(), key.clone(), owned("--cipher-suites=NOPE")],
             "unexpected TLS cipher suite",
         ),
         (
             "https",
             "http",
-            vec![word("--auto-tls"), word("--self-signed-cert-validity=0")],
+            vec![owned("--auto-tls"), owned("--self-signed-cert-validity=0")],
             "selfSignedCertValidity is invalid,it should be greater than 0",
         ),
         (
@@ -769,35 +805,46 @@ fn what_cannot_be_secured_does_not_start_and_says_why() {
         ),
     ] {
         for kind in [Kind::Etcd, Kind::Cairn] {
-            let flags = [listen(clients, peers), flags.clone()].concat();
-            let log = refusal(kind, files.path(), &flags);
+            let flags = [listen_flags(clients, peers), flags.clone()].concat();
+            let log = failed_start_log(kind, pki.path(), &flags);
             assert!(log.contains(expected), "{kind:?} with {flags:?}: {log}");
         }
     }
-    // Cairn fails before it serves, names the file and says what to do. etcd finds some of these errors only after it
-    // is ready.
+}
+
+/// Cairn fails before it serves, names the file and says what to do. etcd finds some of these errors only after it
+/// is ready.
+#[test]
+fn unusable_tls_files_fail_start_with_advice() {
+    let pki = Pki::new();
+    let identity = pki.certificate("server");
+    let other = pki.certificate("other");
+    let text = pki.path().join("text");
+    replace(&text, b"no certificate");
+    let missing = pki.path().join("missing");
+
     let pair = |certificate: &Path, key: &Path| {
         vec![flag("cert-file", certificate), flag("key-file", key)]
     };
-    let with = |more: String| vec![cert.clone(), key.clone(), more];
+    let with = |more: String| [pair(&identity.certificate, &identity.key), vec![more]].concat();
     for (flags, path, expected) in [
         (
-            pair(&missing, &shown.key),
+            pair(&missing, &identity.key),
             &missing,
             "could not read the certificate",
         ),
         (
-            pair(&text, &shown.key),
+            pair(&text, &identity.key),
             &text,
             "it holds no certificate in PEM form",
         ),
         (
-            pair(&shown.certificate, &missing),
+            pair(&identity.certificate, &missing),
             &missing,
             "could not read the key",
         ),
         (
-            pair(&shown.certificate, &other.key),
+            pair(&identity.certificate, &other.key),
             &other.key,
             "give the key that the certificate was made for",
         ),
@@ -817,49 +864,51 @@ fn what_cannot_be_secured_does_not_start_and_says_why() {
             "it holds no revocation list",
         ),
     ] {
-        let log = refusal(
+        let log = failed_start_log(
             Kind::Cairn,
-            files.path(),
-            &[listen("https", "http"), flags].concat(),
+            pki.path(),
+            &[listen_flags("https", "http"), flags].concat(),
         );
         assert!(log.contains(expected), "{log}");
         assert!(log.contains(&path.display().to_string()), "{log}");
-        assert!(!files.path().join("refused").exists(), "data were made");
+        assert!(!pki.path().join("refused").exists(), "data were made");
     }
+
     let flags = [
-        listen("https", "http"),
-        vec![word("--auto-tls"), word("--client-cert-auth")],
+        listen_flags("https", "http"),
+        vec!["--auto-tls".to_owned(), "--client-cert-auth".to_owned()],
     ];
-    let log = refusal(Kind::Cairn, files.path(), &flags.concat());
+    let log = failed_start_log(Kind::Cairn, pki.path(), &flags.concat());
     assert!(log.contains("--auto-tls accepts any client"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_port_serves_all_protocols_despite_silent_clients() {
-    let files = Files::new();
-    let shown = files.certificate("m");
-    let (port, metrics, plain_metrics) = (free_port(), free_port(), free_port());
+    let pki = Pki::new();
+    let identity = pki.certificate("m");
+    let port = free_port();
+    let metrics = free_port();
+    let plain_metrics = free_port();
     let clients = format!("http://127.0.0.1:{port},https://127.0.0.1:{port}");
-    let flags = [
+    let flags: [&str; 5] = [
         &format!("--listen-client-urls={clients}"),
         &format!("--advertise-client-urls={clients}"),
         &format!(
             "--listen-metrics-urls=https://127.0.0.1:{metrics},http://127.0.0.1:{plain_metrics}"
         ),
-        &flag("cert-file", &shown.certificate),
-        &flag("key-file", &shown.key),
+        &flag("cert-file", &identity.certificate),
+        &flag("key-file", &identity.key),
     ];
-    let flags: Vec<&str> = flags.iter().map(|flag| flag.as_str()).collect();
-    let server = Server::start(Kind::Cairn, files.path(), &flags);
+    let server = Server::start(Kind::Cairn, pki.path(), &flags);
+
     let client = Client {
-        ca: files.bundle.clone(),
-        shown: None,
+        ca: pki.bundle.clone(),
+        identity: None,
     };
-    let (plain, secured) = (
-        format!("http://127.0.0.1:{port}"),
-        format!("https://127.0.0.1:{port}"),
-    );
-    // These clients connect and send nothing, or stop after a few bytes.
+    let plain = format!("http://127.0.0.1:{port}");
+    let secured = format!("https://127.0.0.1:{port}");
+
+    // These clients connect and send nothing, or stop after the header of a TLS record.
     let silent: Vec<StdTcpStream> = (0..200)
         .map(|n| {
             let mut stream = StdTcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -870,18 +919,20 @@ async fn one_port_serves_all_protocols_despite_silent_clients() {
             stream
         })
         .collect();
+
     put(&client, &secured, "by h2 and TLS").await.unwrap();
-    ctl(&client, &secured, &["put", "by", "etcdctl"]);
-    ctl(&client, &plain, &["put", "by", "plain etcdctl"]);
+    etcdctl_ok(&client, &secured, &["put", "by", "etcdctl"]);
+    etcdctl_ok(&client, &plain, &["put", "by", "plain etcdctl"]);
     let health = get(&client, port, "/health").await.unwrap();
     assert_eq!(health, "{\"health\":\"true\",\"reason\":\"\"}");
     drop(silent);
-    for word in [
+    for expected in [
         "serving client traffic securely",
         "serving client traffic insecurely; this is strongly discouraged!",
     ] {
-        assert!(server.log().contains(word), "{}", server.log());
+        assert!(server.log().contains(expected), "{}", server.log());
     }
+
     let text = get(&client, metrics, "/metrics").await.unwrap();
     assert!(
         text.contains("cairn_tls_certificate_not_after_seconds{listener=\"client\"} 4102444800")
@@ -891,16 +942,17 @@ async fn one_port_serves_all_protocols_despite_silent_clients() {
         .unwrap();
     let request = b"GET /livez HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n";
     stream.write_all(request).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
 /// Waits until a member's metrics hold a row.
 async fn wait_metric(client: &Client, url: &str, row: &str) {
     eventually(row, async || {
-        let text = get(client, port(url), "/metrics").await;
-        let text = text.map_err(|error| error.to_string())?;
+        let text = get(client, port(url), "/metrics")
+            .await
+            .map_err(|error| error.to_string())?;
         if text.contains(row) {
             Ok(())
         } else {
@@ -912,58 +964,67 @@ async fn wait_metric(client: &Client, url: &str, row: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everything_is_renewed_under_load_without_a_failed_request() {
-    let files = Files::new();
-    let client = files.client();
+#[expect(
+    clippy::too_many_lines,
+    reason = "one story: each rotation builds on the one before, under one load"
+)]
+async fn certificate_and_ca_rotation_fails_no_request() {
+    let pki = Pki::new();
+    let client = pki.client();
     let names = ["a", "b", "c"];
     let members = names.map(|name| {
-        let flags = files.mutual(&files.certificate(name));
+        let flags = pki.mutual_tls_flags(&pki.certificate(name));
         Member::new(Kind::Cairn, name).with_tls(flags)
     });
-    let mut servers = Server::found(files.path(), &members);
+    let mut servers = Server::found(pki.path(), &members);
     let urls: Vec<String> = servers
         .iter()
         .map(|server| server.url().to_owned())
         .collect();
+
     // Clients trust the members' CA bundle, and present their current certificate.
-    let (stop, puts) = (
-        Arc::new(AtomicBool::new(false)),
-        Arc::new(AtomicUsize::new(0)),
-    );
+    let stop = Arc::new(AtomicBool::new(false));
+    let puts = Arc::new(AtomicUsize::new(0));
     let writers: Vec<_> = (0..3)
         .map(|n| {
-            let (client, urls) = (client.clone(), urls.clone());
-            let (stop, puts) = (Arc::clone(&stop), Arc::clone(&puts));
+            let client = client.clone();
+            let urls = urls.clone();
+            let stop = Arc::clone(&stop);
+            let puts = Arc::clone(&puts);
             tokio::spawn(async move {
-                let mut at = n;
+                let mut index = n;
                 while !stop.load(Ordering::Relaxed) {
                     // A new connection for each: every put is a handshake.
-                    put(&client, &urls[at % 3], &format!("w{n}")).await.unwrap();
+                    put(&client, &urls[index % 3], &format!("w{n}"))
+                        .await
+                        .unwrap();
                     puts.fetch_add(1, Ordering::Relaxed);
-                    at += 1;
+                    index += 1;
                 }
             })
         })
         .collect();
-    let by_ctl = {
-        let (client, urls, stop) = (client.clone(), urls.clone(), Arc::clone(&stop));
+    let etcdctl_writer = {
+        let client = client.clone();
+        let urls = urls.clone();
+        let stop = Arc::clone(&stop);
         tokio::task::spawn_blocking(move || {
             let mut calls = 0;
             while !stop.load(Ordering::Relaxed) {
-                ctl(&client, &urls[calls % 3], &["put", "ctl", "v"]);
+                etcdctl_ok(&client, &urls[calls % 3], &["put", "ctl", "v"]);
                 calls += 1;
             }
             calls
         })
     };
 
-    // Each member's certificate is renewed by the same CA.
+    // Each member's certificate is renewed by the same CA. The metric is the expiry in seconds since 1970.
     let renewed = Issue {
         until: 2101,
         ..Issue::default()
     };
     for name in names {
-        files.issue(name, &renewed);
+        pki.issue(name, &renewed);
     }
     for url in &urls {
         for listener in ["client", "peer"] {
@@ -972,12 +1033,13 @@ async fn everything_is_renewed_under_load_without_a_failed_request() {
             wait_metric(&client, url, &row).await;
         }
     }
+
     // CA rotation: first both CAs are trusted, then all present certificates of the new one, then the old one is
     // removed.
     let new = Authority::new("new");
-    let bundles = async |text: &str| {
-        replace(&files.bundle, text.as_bytes());
-        let hash = sha256(&files.bundle);
+    let install_bundle = async |text: &str| {
+        replace(&pki.bundle, text.as_bytes());
+        let hash = sha256(&pki.bundle);
         for url in &urls {
             for listener in ["client", "peer"] {
                 let row =
@@ -986,17 +1048,18 @@ async fn everything_is_renewed_under_load_without_a_failed_request() {
             }
         }
     };
-    bundles(&format!("{}{}", files.ca.pem(), new.pem())).await;
-    let by_new = Issue {
+    install_bundle(&format!("{}{}", pki.ca.pem(), new.pem())).await;
+
+    let reissued = Issue {
         until: 2102,
         ..Issue::default()
     };
     let old_client = Client {
-        ca: files.bundle.clone(),
-        shown: Some(files.issue("old-client", &Issue::default())),
+        ca: pki.bundle.clone(),
+        identity: Some(pki.issue("old-client", &Issue::default())),
     };
     for name in names {
-        new.issue(files.path(), name, &by_new);
+        new.issue(pki.path(), name, &reissued);
     }
     // A reader may see an old certificate with a new key. Servers wait for a matching pair, but these clients would
     // fail, so they stop before their files change.
@@ -1004,13 +1067,15 @@ async fn everything_is_renewed_under_load_without_a_failed_request() {
         let row = "cairn_tls_certificate_not_after_seconds{listener=\"peer\"} 4165516800";
         wait_metric(&client, url, row).await;
     }
+
     stop.store(true, Ordering::Relaxed);
     for writer in writers {
         writer.await.unwrap();
     }
-    let calls = by_ctl.await.unwrap();
-    new.issue(files.path(), "client", &by_new);
-    bundles(&new.pem()).await;
+    let calls = etcdctl_writer.await.unwrap();
+
+    new.issue(pki.path(), "client", &reissued);
+    install_bundle(&new.pem()).await;
     for url in &urls {
         put(&client, url, "by the new CA").await.unwrap();
         put(&old_client, url, "by the old CA").await.unwrap_err();
@@ -1026,28 +1091,31 @@ async fn everything_is_renewed_under_load_without_a_failed_request() {
     agree(&client, &urls).await;
 
     // A broken file is reported and not used.
-    replace(&files.path().join("a.key"), b"broken");
+    replace(&pki.path().join("a.key"), b"broken");
     let row = "cairn_tls_reload_failing{listener=\"client\"} 1";
     wait_metric(&client, urls[0], row).await;
-    wait_for(&servers[0], "new TLS files cannot be used").await;
+    wait_for_log(&servers[0], "new TLS files cannot be used").await;
     put(&client, urls[0], "still").await.unwrap();
 }
 
 #[tokio::test]
 async fn connected_clients_are_listed_with_their_ca() {
-    let files = Files::new();
-    let member = Member::new(Kind::Cairn, "m").with_tls(files.mutual(&files.certificate("m")));
-    let server = Server::found(files.path(), &[member]).remove(0);
-    let admin = files.client();
+    let pki = Pki::new();
+    let member =
+        Member::new(Kind::Cairn, "m").with_tls(pki.mutual_tls_flags(&pki.certificate("m")));
+    let server = Server::found(pki.path(), &[member]).remove(0);
+    let admin = pki.client();
     let wait_for_list = async |names: &[&str]| {
         let entry = |name| serde_json::json!({ "ca": "ca", "name": name, "address": "127.0.0.1" });
         let expected: serde_json::Value = names.iter().map(entry).collect();
         eventually("the list of clients", async || {
-            let page = get(&admin, port(server.url()), "/debug/clients").await;
-            let page = page.map_err(|error| error.to_string())?;
-            let is_so =
-                serde_json::from_str(&page).is_ok_and(|list: serde_json::Value| list == expected);
-            is_so.then_some(()).ok_or(page)
+            let page = get(&admin, port(server.url()), "/debug/clients")
+                .await
+                .map_err(|error| error.to_string())?;
+            serde_json::from_str(&page)
+                .is_ok_and(|list: serde_json::Value| list == expected)
+                .then_some(())
+                .ok_or(page)
         })
         .await;
     };
@@ -1058,8 +1126,8 @@ async fn connected_clients_are_listed_with_their_ca() {
         ..Issue::default()
     };
     let shop = Client {
-        ca: files.bundle.clone(),
-        shown: Some(files.issue("shop", &shop)),
+        ca: pki.bundle.clone(),
+        identity: Some(pki.issue("shop", &shop)),
     };
     let mut connections = Vec::new();
     for _ in 0..2 {
@@ -1076,6 +1144,10 @@ async fn connected_clients_are_listed_with_their_ca() {
 
 fn sha256(path: &Path) -> String {
     let output = Command::new("sha256sum").arg(path).output().unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
-    text.split(' ').next().unwrap().to_owned()
+    String::from_utf8(output.stdout)
+        .unwrap()
+        .split(' ')
+        .next()
+        .unwrap()
+        .to_owned()
 }

@@ -20,7 +20,7 @@ use rcgen::{KeyPair, SignatureAlgorithm};
 use tonic::{Code, Request, Status};
 
 /// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The signing methods. `None` means a shared secret.
@@ -52,12 +52,12 @@ impl Keys {
             public: folder.join("token.pub"),
             private: folder.join("token.key"),
         };
-        keys.fill(algorithm, number);
+        keys.generate(algorithm, number);
         keys
     }
 
     /// Writes a new key to the files. `number` makes secrets differ.
-    fn fill(&self, algorithm: Option<&'static SignatureAlgorithm>, number: u8) {
+    fn generate(&self, algorithm: Option<&'static SignatureAlgorithm>, number: u8) {
         let Some(algorithm) = algorithm else {
             return replace(&self.private, &[number; 64]);
         };
@@ -86,7 +86,7 @@ impl Keys {
 }
 
 /// Creates root, and ann with read and write access to the prefix `a/`.
-async fn users(server: &Server) {
+async fn create_users(server: &Server) {
     let mut auth = AuthClient::new(channel(server.url()));
     for name in ["root", "ann"] {
         let user = AuthUserAddRequest {
@@ -96,6 +96,7 @@ async fn users(server: &Server) {
         };
         auth.user_add(user).await.unwrap();
     }
+
     let role = AuthRoleAddRequest {
         name: "r".to_owned(),
     };
@@ -109,6 +110,7 @@ async fn users(server: &Server) {
         }),
     };
     auth.role_grant_permission(permission).await.unwrap();
+
     for (user, role) in [("root", "root"), ("ann", "r")] {
         let grant = AuthUserGrantRoleRequest {
             user: user.to_owned(),
@@ -128,7 +130,7 @@ async fn login(server: &Server, name: &str, password: &str) -> Result<String, St
     Ok(auth.authenticate(request).await?.into_inner().token)
 }
 
-fn with<T>(token: &str, message: T) -> Request<T> {
+fn with_token<T>(token: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request
         .metadata_mut()
@@ -137,47 +139,47 @@ fn with<T>(token: &str, message: T) -> Request<T> {
 }
 
 /// Writes and reads a key with a token.
-async fn use_it(server: &Server, token: &str, key: &'static str) -> Result<(), Status> {
+async fn put_and_get(server: &Server, token: &str, key: &'static str) -> Result<(), Status> {
     let mut kv = KvClient::new(channel(server.url()));
     let put = PutRequest {
         key: key.into(),
         ..PutRequest::default()
     };
-    kv.put(with(token, put)).await?;
+    kv.put(with_token(token, put)).await?;
     let range = RangeRequest {
         key: key.into(),
         ..RangeRequest::default()
     };
-    let found = kv.range(with(token, range)).await?;
+    let found = kv.range(with_token(token, range)).await?;
     assert_eq!(found.into_inner().count, 1);
     Ok(())
 }
 
 /// Code and text of an error.
-fn code_and_message<T: Debug>(answer: Result<T, Status>) -> (Code, String) {
-    let status = answer.unwrap_err();
+fn code_and_message<T: Debug>(result: Result<T, Status>) -> (Code, String) {
+    let status = result.unwrap_err();
     (status.code(), status.message().to_owned())
 }
 
 /// Retries a call until a key reload or another member's entry has taken effect.
-async fn until<T: Debug>(
+async fn retry_until<T: Debug>(
     what: &str,
-    mut look: impl AsyncFnMut() -> Result<T, Status>,
-    right: impl Fn(&Result<T, Status>) -> bool,
+    mut call: impl AsyncFnMut() -> Result<T, Status>,
+    is_expected: impl Fn(&Result<T, Status>) -> bool,
 ) -> Result<T, Status> {
     let began = Instant::now();
     loop {
-        let answer = look().await;
-        if right(&answer) {
-            return answer;
+        let result = call().await;
+        if is_expected(&result) {
+            return result;
         }
-        assert!(began.elapsed() < LIMIT, "{what}: {answer:?}");
+        assert!(began.elapsed() < TIMEOUT, "{what}: {result:?}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 #[tokio::test]
-async fn each_takes_what_the_other_signed() {
+async fn cairn_and_etcd_accept_each_others_tokens() {
     let etcdctl = tool("etcdctl");
     for (method, algorithm) in METHODS {
         let folder = tempfile::tempdir().unwrap();
@@ -190,37 +192,41 @@ async fn each_takes_what_the_other_signed() {
             Server::start(kind, &folder, &flags)
         });
         for server in &servers {
-            users(server).await;
+            create_users(server).await;
         }
-        for signs in &servers {
-            let token = login(signs, "ann", "ann").await.unwrap();
+
+        for signer in &servers {
+            let token = login(signer, "ann", "ann").await.unwrap();
             assert_eq!(token.split('.').count(), 3, "{method}: {token}");
-            for takes in &servers {
-                let used = use_it(takes, &token, "a/1").await;
+            for verifier in &servers {
+                let used = put_and_get(verifier, &token, "a/1").await;
                 used.unwrap_or_else(|error| panic!("{method}: {error:?}"));
                 let denied = (
                     Code::PermissionDenied,
                     "etcdserver: permission denied".to_owned(),
                 );
                 assert_eq!(
-                    code_and_message(use_it(takes, &token, "b").await),
+                    code_and_message(put_and_get(verifier, &token, "b").await),
                     denied,
                     "{method}"
                 );
             }
+
             // Change one character of the claims.
-            let mut other = token.into_bytes();
-            let claims = other.iter().position(|&c| c == b'.').unwrap() + 20;
-            other[claims] ^= 1;
-            let other = String::from_utf8(other).unwrap();
+            let mut tampered = token.into_bytes();
+            let claims = tampered.iter().position(|&c| c == b'.').unwrap() + 20;
+            tampered[claims] ^= 1;
+            let tampered = String::from_utf8(tampered).unwrap();
             let [cairn, etcd] = [&servers[0], &servers[1]].map(|server| {
-                let (other, server) = (other.clone(), server);
-                async move { code_and_message(use_it(server, &other, "a/1").await) }
+                let tampered = tampered.clone();
+                async move { code_and_message(put_and_get(server, &tampered, "a/1").await) }
             });
-            let (cairn, etcd) = (cairn.await, etcd.await);
+            let cairn = cairn.await;
+            let etcd = etcd.await;
             assert_eq!(cairn, etcd, "{method}");
             assert_eq!(cairn.0, Code::Unauthenticated);
         }
+
         // A token is bound to its auth revision.
         for server in &servers {
             let token = login(server, "ann", "ann").await.unwrap();
@@ -229,14 +235,14 @@ async fn each_takes_what_the_other_signed() {
                 name: "late".to_owned(),
             };
             let mut auth = AuthClient::new(channel(server.url()));
-            auth.role_add(with(&root, role)).await.unwrap();
-            let old = (
+            auth.role_add(with_token(&root, role)).await.unwrap();
+            let outdated = (
                 Code::InvalidArgument,
                 "etcdserver: revision of auth store is old".to_owned(),
             );
             assert_eq!(
-                code_and_message(use_it(server, &token, "a/1").await),
-                old,
+                code_and_message(put_and_get(server, &token, "a/1").await),
+                outdated,
                 "{method}"
             );
             // Go's client asks for a new one by itself.
@@ -247,7 +253,7 @@ async fn each_takes_what_the_other_signed() {
 }
 
 #[tokio::test]
-async fn members_of_both_kinds_take_each_others() {
+async fn mixed_cluster_accepts_tokens_of_all_members() {
     let folder = tempfile::tempdir().unwrap();
     let algorithm = Some(&rcgen::PKCS_ECDSA_P256_SHA256);
     let keys = Keys::new(folder.path(), algorithm, 1);
@@ -255,19 +261,20 @@ async fn members_of_both_kinds_take_each_others() {
     let members = [(Kind::Etcd, "a"), (Kind::Cairn, "b"), (Kind::Cairn, "c")]
         .map(|(kind, name)| Member::new(kind, name).with_flags(flags.clone()));
     let servers = Server::found(folder.path(), &members);
-    users(&servers[0]).await;
-    for signs in &servers {
-        let token = until(
+    create_users(&servers[0]).await;
+    for signer in &servers {
+        let token = retry_until(
             "log in",
-            async || login(signs, "ann", "ann").await,
+            async || login(signer, "ann", "ann").await,
             Result::is_ok,
-        );
-        let token = token.await.unwrap();
-        for takes in &servers {
+        )
+        .await
+        .unwrap();
+        for verifier in &servers {
             // This member may lag.
-            let used = until(
+            let used = retry_until(
                 "use",
-                async || use_it(takes, &token, "a/1").await,
+                async || put_and_get(verifier, &token, "a/1").await,
                 Result::is_ok,
             );
             used.await.unwrap();
@@ -276,15 +283,15 @@ async fn members_of_both_kinds_take_each_others() {
 }
 
 #[tokio::test]
-async fn keys_change_without_a_restart() {
+async fn keys_rotate_without_restart() {
     let folder = tempfile::tempdir().unwrap();
     let algorithm = Some(&rcgen::PKCS_ED25519);
     let keys = Keys::new(folder.path(), algorithm, 1);
     let flags = [&keys.flag("EdDSA"), "--bcrypt-cost=4"];
     let server = Server::start(Kind::Cairn, folder.path(), &flags);
-    users(&server).await;
+    create_users(&server).await;
     let old = login(&server, "ann", "ann").await.unwrap();
-    use_it(&server, &old, "a/1").await.unwrap();
+    put_and_get(&server, &old, "a/1").await.unwrap();
 
     // Keys that do not match are reported and not used.
     let private = std::fs::read(&keys.private).unwrap();
@@ -292,16 +299,16 @@ async fn keys_change_without_a_restart() {
     replace(&keys.private, other.serialize_pem().as_bytes());
     let began = Instant::now();
     while !server.log().contains("could not use the new JWT keys") {
-        assert!(began.elapsed() < LIMIT, "{}", server.log());
+        assert!(began.elapsed() < TIMEOUT, "{}", server.log());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    use_it(&server, &old, "a/1").await.unwrap();
+    put_and_get(&server, &old, "a/1").await.unwrap();
     replace(&keys.private, &private);
 
-    keys.fill(algorithm, 2);
-    let refused = until(
+    keys.generate(algorithm, 2);
+    let refused = retry_until(
         "the old token",
-        async || use_it(&server, &old, "a/1").await,
+        async || put_and_get(&server, &old, "a/1").await,
         Result::is_err,
     );
     let invalid = (
@@ -310,13 +317,13 @@ async fn keys_change_without_a_restart() {
     );
     assert_eq!(code_and_message(refused.await), invalid);
     let new = login(&server, "ann", "ann").await.unwrap();
-    use_it(&server, &new, "a/1").await.unwrap();
+    put_and_get(&server, &new, "a/1").await.unwrap();
     assert!(server.log().contains("reloaded the JWT keys"));
     assert!(!server.log().contains(&new), "a token is in the log");
 }
 
 #[tokio::test]
-async fn a_member_without_the_private_key_only_checks() {
+async fn member_without_private_key_only_verifies() {
     let folder = tempfile::tempdir().unwrap();
     let keys = Keys::new(folder.path(), Some(&rcgen::PKCS_ECDSA_P384_SHA384), 1);
     let signing = keys.flag("ES384");
@@ -330,11 +337,11 @@ async fn a_member_without_the_private_key_only_checks() {
         std::fs::create_dir(&folder).unwrap();
         let start = |flag: &str| Server::start(kind, &folder, &[flag, "--bcrypt-cost=4"]);
         let mut server = start(&signing);
-        users(&server).await;
+        create_users(&server).await;
         let token = login(&server, "ann", "ann").await.unwrap();
         server.stop();
         let server = start(&checking);
-        use_it(&server, &token, "a/1").await.unwrap();
+        put_and_get(&server, &token, "a/1").await.unwrap();
         refusals.push(code_and_message(login(&server, "ann", "ann").await));
     }
     assert_eq!(refusals[0], refusals[1], "cairn left, etcd right");
@@ -342,16 +349,18 @@ async fn a_member_without_the_private_key_only_checks() {
 }
 
 #[test]
-fn unusable_keys_are_reported_at_the_start() {
+fn unusable_keys_fail_start() {
     let folder = tempfile::tempdir().unwrap();
     let keys = Keys::new(folder.path(), Some(&rcgen::PKCS_ECDSA_P256_SHA256), 1);
-    let (public, private) = (keys.public.display(), keys.private.display());
+    let public = keys.public.display();
+    let private = keys.private.display();
     let other = folder.path().join("other");
     std::fs::create_dir(&other).unwrap();
     let other = Keys::new(&other, Some(&rcgen::PKCS_ECDSA_P256_SHA256), 1);
     let empty = folder.path().join("empty");
     std::fs::write(&empty, "").unwrap();
-    for (options, word) in [
+
+    for (options, expected) in [
         (format!("pub-key={public}"), "sign-method must be one of"),
         (
             format!("priv-key={private},sign-method=RS256"),
@@ -392,6 +401,10 @@ fn unusable_keys_are_reported_at_the_start() {
         let mut process = Process::cairn(&folder.path().join("log"), &flags, &[]);
         let ended = process.wait_end();
         assert!(!ended.success(), "{options}: {ended}");
-        assert!(process.log().contains(word), "{options}: {}", process.log());
+        assert!(
+            process.log().contains(expected),
+            "{options}: {}",
+            process.log()
+        );
     }
 }

@@ -16,7 +16,10 @@ use tokio::{
 
 use super::super::*;
 
-/// A fault that ends. A machine is the archiver together with a member.
+/// The index of the archiver's clock in `World::clocks`.
+const ARCHIVER_CLOCK: usize = 3;
+
+/// A temporary fault. A machine is the archiver together with a member.
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
     PauseMember,
@@ -82,7 +85,7 @@ pub struct Write {
 
 /// Which connections pass no bytes.
 #[derive(Clone, Default, PartialEq)]
-enum Cut {
+enum Partition {
     #[default]
     None,
     /// The peer connections of the member with this number and ID.
@@ -96,9 +99,9 @@ pub struct World {
     servers: Vec<Server>,
     pub store: Store,
     runtime: Runtime,
-    /// Those of the members, then the archiver's.
+    /// The clocks of the three members, then the archiver's.
     clocks: Vec<Clock>,
-    cut: Arc<Mutex<Cut>>,
+    partition: Arc<Mutex<Partition>>,
     /// Where the archiver reaches the members and the bucket.
     endpoints: Vec<String>,
     bucket: String,
@@ -107,7 +110,7 @@ pub struct World {
     folder: tempfile::TempDir,
 }
 
-pub fn millis() -> i64 {
+pub fn now_millis() -> i64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.unwrap().as_millis() as i64
 }
@@ -118,27 +121,36 @@ fn free_url() -> String {
 
 impl World {
     pub fn start(has_short_log: bool) -> Self {
-        let (folder, runtime) = (tempfile::tempdir().unwrap(), Runtime::new().unwrap());
+        let folder = tempfile::tempdir().unwrap();
+        let runtime = Runtime::new().unwrap();
         let clock = |number| Clock::new(folder.path().join(format!("clock{number}")));
         let clocks: Vec<Clock> = (0..4).map(clock).collect();
-        let cut = Arc::<Mutex<Cut>>::default();
-        let relay_to = |target: &str, kind: Cut| {
-            let (own, cut) = (free_url(), Arc::clone(&cut));
-            relay(&runtime, &own, target, move |_| *cut.lock() == kind);
-            own
+        let partition = Arc::<Mutex<Partition>>::default();
+        let relay_to = |target: &str, blocked_by: Partition| {
+            let listen_url = free_url();
+            let partition = Arc::clone(&partition);
+            relay(&runtime, &listen_url, target, move |_| {
+                *partition.lock() == blocked_by
+            });
+            listen_url
         };
 
         let member = |number: usize| {
-            let (member, listen) = (Member::new(Kind::Cairn, &format!("m{number}")), free_url());
-            let cut = Arc::clone(&cut);
+            let member = Member::new(Kind::Cairn, &format!("m{number}"));
+            let listen = free_url();
+            let partition = Arc::clone(&partition);
             relay(
                 &runtime,
                 member.peer_url(),
                 &listen,
-                move |head| matches!(*cut.lock(), Cut::Member(of, id) if of == number || head.contains(&format!("x-server-from: {id:x}"))),
+                move |head| matches!(*partition.lock(), Partition::Member(isolated, id) if isolated == number || head.contains(&format!("x-server-from: {id:x}"))),
             );
             let mut flags = vec![format!("--listen-peer-urls={listen}")];
-            flags.extend(short(Kind::Cairn).into_iter().filter(|_| has_short_log));
+            flags.extend(
+                short_log_flags(Kind::Cairn)
+                    .into_iter()
+                    .filter(|_| has_short_log),
+            );
             let environment = clocks[number].environment();
             member.with_flags(flags).with_environment(environment)
         };
@@ -149,16 +161,16 @@ impl World {
         }
 
         let store = Store::s3(folder.path(), &[]);
-        let to_member = |server: &Server| relay_to(server.url(), Cut::Journal);
+        let to_member = |server: &Server| relay_to(server.url(), Partition::Journal);
         let endpoints = servers.iter().map(to_member).collect();
-        let bucket = relay_to(&store.variables["AWS_ENDPOINT_URL"], Cut::Bucket);
+        let bucket = relay_to(&store.variables["AWS_ENDPOINT_URL"], Partition::Bucket);
         let mut world = Self {
             archiver: None,
             servers,
             store,
             runtime,
             clocks,
-            cut,
+            partition,
             endpoints,
             bucket,
             status_port: free_port(),
@@ -175,8 +187,11 @@ impl World {
 
     fn start_archiver(&mut self) {
         let mut options = fs::File::options();
-        let log = options.create(true).append(true).open(self.log_path());
-        let log = log.unwrap();
+        let log = options
+            .create(true)
+            .append(true)
+            .open(self.log_path())
+            .unwrap();
         let mut command = self.store.command(&[
             "run",
             &format!("--endpoints={}", self.endpoints.join(",")),
@@ -186,7 +201,7 @@ impl World {
         ]);
         command
             .env("AWS_ENDPOINT_URL", &self.bucket)
-            .envs(self.clocks[3].environment())
+            .envs(self.clocks[ARCHIVER_CLOCK].environment())
             .stdout(log.try_clone().unwrap())
             .stderr(log);
         self.archiver = Some(Archiver(command.spawn().unwrap()));
@@ -201,46 +216,51 @@ impl World {
     }
 
     /// Returns when the fault has ended.
-    pub fn inject(&mut self, fault: Fault, member: usize, length: Duration) {
-        let cut_off = |cut| {
-            *self.cut.lock() = cut;
-            sleep(length);
-            *self.cut.lock() = Cut::None;
+    pub fn inject(&mut self, fault: Fault, member: usize, duration: Duration) {
+        let partition_for = |partition| {
+            *self.partition.lock() = partition;
+            sleep(duration);
+            *self.partition.lock() = Partition::None;
         };
         let shift = |clock: &Clock, offset| {
             clock.set(offset);
-            sleep(length);
+            sleep(duration);
             clock.set("+0");
         };
         let pause = |processes: &[u32]| {
             processes.iter().for_each(|pid| signal(*pid, "STOP"));
-            sleep(length);
+            sleep(duration);
             processes.iter().for_each(|pid| signal(*pid, "CONT"));
         };
+
         let pid = self.servers[member].pid();
         match fault {
             Fault::PauseMember => pause(&[pid]),
             Fault::PauseMachine => pause(&[pid, self.archiver.as_ref().unwrap().0.id()]),
             Fault::CutOffMember => {
                 let ids = self.runtime.block_on(client::ids(&self.servers));
-                cut_off(Cut::Member(member, ids[member]));
+                partition_for(Partition::Member(member, ids[member]));
             }
-            Fault::CutOffArchiver => cut_off(Cut::Journal),
-            Fault::StallUploads => cut_off(Cut::Bucket),
+            Fault::CutOffArchiver => partition_for(Partition::Journal),
+            Fault::StallUploads => partition_for(Partition::Bucket),
             Fault::MemberClock(offset) => shift(&self.clocks[member], offset),
-            Fault::ArchiverClock(offset) => shift(&self.clocks[3], offset),
-            Fault::RestartMember => self.restart(&[member], false, length),
-            Fault::RestartArchiver => self.restart(&[], true, length),
-            Fault::RestartMachine => self.restart(&[member], true, length),
-            Fault::RestartAll => self.restart(&[0, 1, 2], true, length),
+            Fault::ArchiverClock(offset) => shift(&self.clocks[ARCHIVER_CLOCK], offset),
+            Fault::RestartMember => self.restart(&[member], false, duration),
+            Fault::RestartArchiver => self.restart(&[], true, duration),
+            Fault::RestartMachine => self.restart(&[member], true, duration),
+            Fault::RestartAll => self.restart(&[0, 1, 2], true, duration),
         }
     }
 
-    fn restart(&mut self, members: &[usize], with_archiver: bool, length: Duration) {
+    fn restart(&mut self, members: &[usize], with_archiver: bool, duration: Duration) {
         self.archiver.take_if(|_| with_archiver);
-        members.iter().for_each(|at| self.servers[*at].kill());
-        sleep(length);
-        members.iter().for_each(|at| self.servers[*at].relaunch());
+        members
+            .iter()
+            .for_each(|member| self.servers[*member].kill());
+        sleep(duration);
+        members
+            .iter()
+            .for_each(|member| self.servers[*member].relaunch());
         self.servers.iter_mut().for_each(Server::wait_ready);
         if with_archiver {
             self.start_archiver();
@@ -266,7 +286,7 @@ impl World {
 
     pub fn damage(&self, damage: Damage, path: &Path) {
         let changed = match damage {
-            Damage::Empty => fs::rename(path, self.folder.path().join(millis().to_string())),
+            Damage::Empty => fs::rename(path, self.folder.path().join(now_millis().to_string())),
             Damage::Lose(_) => fs::remove_file(path),
             Damage::Truncate(_) => fs::write(path, ""),
             Damage::FlipBit(_) => {
@@ -283,7 +303,7 @@ impl World {
     pub fn status(&self) -> Value {
         let page = page(self.status_port, "/status");
         let mut status = page.map(|(_, body)| json(&body)).unwrap_or_default();
-        status.as_object_mut().map(|all| all.remove("bases"));
+        status.as_object_mut().map(|fields| fields.remove("bases"));
         status
     }
 
@@ -293,9 +313,9 @@ impl World {
         loop {
             let status = self.status();
             let is_lasting = |problem: &Value| {
-                let damaged = problem["message"].as_str().unwrap();
+                let message = problem["message"].as_str().unwrap();
                 problem["reason"] == "ArchiveDamaged"
-                    || (problem["reason"] == "VerificationFailed" && !damaged.contains("differ"))
+                    || (problem["reason"] == "VerificationFailed" && !message.contains("differ"))
             };
             if status["recoverableTo"].as_i64() >= Some(time)
                 && status["problems"]
@@ -306,7 +326,7 @@ impl World {
             {
                 return;
             }
-            assert!(began.elapsed() < LIMIT, "no recovery: {status}");
+            assert!(began.elapsed() < TIMEOUT, "no recovery: {status}");
             sleep(Duration::from_millis(200));
         }
     }
@@ -329,37 +349,42 @@ impl Drop for World {
 async fn write(url: String, writes: Arc<Mutex<Vec<Write>>>) {
     let mut kv = KvClient::new(channel(&url));
     for number in 0.. {
-        let (key, sent) = (format!("{url}/{number}"), millis());
+        let key = format!("{url}/{number}");
+        let sent = now_millis();
         let request = PutRequest {
             key: key.clone().into(),
             value: vec![b'v'; 500].into(),
             ..PutRequest::default()
         };
         let response = tokio::time::timeout(Duration::from_secs(1), kv.put(request)).await;
-        let header = response.ok().and_then(|of| of.ok()?.into_inner().header);
+        let header = response
+            .ok()
+            .and_then(|result| result.ok()?.into_inner().header);
         writes.lock().push(Write {
             key,
             sent,
-            acknowledged: header.as_ref().map(|_| millis()),
+            acknowledged: header.as_ref().map(|_| now_millis()),
             revision: header.map(|header| header.revision),
         });
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Forwards connections from the URL `own` to `target`. A connection stalls while `is_cut` holds for its first bytes.
+/// Forwards connections from the URL `listen_url` to `target`. A connection stalls while `is_cut` holds for its first bytes.
 fn relay(
     runtime: &Runtime,
-    own: &str,
+    listen_url: &str,
     target: &str,
     is_cut: impl Fn(&str) -> bool + Send + Sync + 'static,
 ) {
-    let listener = runtime.block_on(TcpListener::bind(own.replace("http://", "")));
-    let (listener, target) = (listener.unwrap(), target.replace("http://", ""));
+    let listener = runtime.block_on(TcpListener::bind(listen_url.replace("http://", "")));
+    let listener = listener.unwrap();
+    let target = target.replace("http://", "");
     let is_cut = Arc::new(is_cut);
     runtime.spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
-            let (target, is_cut) = (target.clone(), Arc::clone(&is_cut));
+            let target = target.clone();
+            let is_cut = Arc::clone(&is_cut);
             tokio::spawn(async move {
                 let mut server = tokio::net::TcpStream::connect(target).await?;
                 client.set_nodelay(true).and(server.set_nodelay(true))?;
@@ -367,7 +392,8 @@ fn relay(
                 let length = client.peek(&mut head).await?;
                 let head = String::from_utf8_lossy(&head[..length]).to_lowercase();
                 let is_cut = || is_cut(&head);
-                let (client, server) = (client.split(), server.split());
+                let client = client.split();
+                let server = server.split();
                 tokio::select! {
                     ended = forward(client.0, server.1, &is_cut) => ended,
                     ended = forward(server.0, client.1, &is_cut) => ended,

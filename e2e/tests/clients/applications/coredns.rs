@@ -16,14 +16,14 @@ use hickory_resolver::proto::{
 use super::{Cluster, wait_for};
 
 /// Resolves a name to its addresses.
-fn ask(server: u16, name: &str) -> Vec<Ipv4Addr> {
+fn resolve(port: u16, name: &str) -> Vec<Ipv4Addr> {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket
         .set_read_timeout(Some(Duration::from_secs(2)))
         .unwrap();
     let mut question = Message::query();
     question.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
-    let server = SocketAddr::from(([127, 0, 0, 1], server));
+    let server = SocketAddr::from(([127, 0, 0, 1], port));
     socket.send_to(&question.to_vec().unwrap(), server).unwrap();
     let mut answer = [0; 4096];
     // CoreDNS may not be serving yet.
@@ -31,21 +31,21 @@ fn ask(server: u16, name: &str) -> Vec<Ipv4Addr> {
         return Vec::new();
     };
     let answer = Message::from_vec(&answer[..length]).unwrap();
-    let addresses = answer
+    let mut addresses: Vec<Ipv4Addr> = answer
         .answers
         .iter()
         .filter_map(|record| match &record.data {
             RData::A(address) => Some(address.0),
             _ => None,
-        });
-    let mut addresses: Vec<Ipv4Addr> = addresses.collect();
+        })
+        .collect();
     addresses.sort();
     addresses
 }
 
 #[test]
 #[ignore = "builds CoreDNS: make full SHARD=applications"]
-fn names_are_answered_whichever_member_is_down() {
+fn coredns_resolves_after_leader_loss() {
     let mut cluster = Cluster::start("dns", "secret", "/skydns/");
     let port = free_port();
     let config = cluster.folder.path().join("Corefile");
@@ -65,11 +65,12 @@ fn names_are_answered_whichever_member_is_down() {
         cluster.bundle.display()
     );
     fs::write(&config, text).unwrap();
+
     k8s::build(&["./dns"]).unwrap();
     let dns = Command::new(target_folder().join("tools/dns"));
     let log = cluster.folder.path().join("dns.log");
     let arguments = ["-conf", config.to_str().unwrap()];
-    let _dns = Process::of(dns, &log, &arguments, &[]);
+    let _dns = Process::spawn(dns, &log, &arguments, &[]);
 
     let register = |cluster: &Cluster, member: usize, instance: &str, address: &str| {
         let key = format!("/skydns/test/shop/orders/{instance}");
@@ -77,17 +78,20 @@ fn names_are_answered_whichever_member_is_down() {
         let command = ["put", &key, &value, "--user=dns:secret"];
         ok(cluster.etcdctl(member).run(&command));
     };
-    let addresses = |last: &[u8]| -> Vec<Ipv4Addr> {
-        last.iter().map(|&last| [10, 0, 0, last].into()).collect()
+    let addresses = |last_octets: &[u8]| -> Vec<Ipv4Addr> {
+        last_octets
+            .iter()
+            .map(|&octet| [10, 0, 0, octet].into())
+            .collect()
     };
     register(&cluster, 0, "x1", "10.0.0.1");
     wait_for("one instance", addresses(&[1]), || {
-        ask(port, "orders.shop.test.")
+        resolve(port, "orders.shop.test.")
     });
     let leader = cluster.leader();
     cluster.servers[leader].kill();
     register(&cluster, (leader + 1) % 3, "x2", "10.0.0.2");
     wait_for("two instances", addresses(&[1, 2]), || {
-        ask(port, "orders.shop.test.")
+        resolve(port, "orders.shop.test.")
     });
 }

@@ -19,8 +19,8 @@ struct Node {
     name: &'static str,
     config: PathBuf,
     log: PathBuf,
-    status: u16,
-    postgres: u16,
+    rest_port: u16,
+    postgres_port: u16,
 }
 
 impl Node {
@@ -30,9 +30,10 @@ impl Node {
             name,
             config: folder.join(format!("{name}.yaml")),
             log: folder.join(format!("{name}.patroni")),
-            status: free_port(),
-            postgres: free_port(),
+            rest_port: free_port(),
+            postgres_port: free_port(),
         };
+
         let config = format!(
             "scope: shop
 name: {name}
@@ -58,8 +59,8 @@ postgresql:
   pg_hba: ['host all all 127.0.0.1/32 trust', 'host replication replicator 127.0.0.1/32 trust']
   parameters: {{unix_socket_directories: ''}}
 ",
-            status = node.status,
-            postgres = node.postgres,
+            status = node.rest_port,
+            postgres = node.postgres_port,
             hosts = cluster.hosts(),
             bundle = cluster.bundle.display(),
             data = folder.join(format!("{name}.postgres")).display(),
@@ -77,7 +78,7 @@ postgresql:
         unshare.args(["--pid", "--fork", "--mount-proc", "--kill-child"]);
         unshare.arg(python.join("patroni"));
         let environment = [("PATH", "/usr/bin:/bin"), ("LANG", "C.UTF-8")];
-        Process::of(
+        Process::spawn(
             unshare,
             &self.log,
             &[self.config.to_str().unwrap()],
@@ -86,18 +87,20 @@ postgresql:
     }
 
     /// Whether Patroni reports this role.
-    fn is(&self, role: &str) -> bool {
-        page(self.status, &format!("/{role}")).is_some_and(|(code, _)| code == 200)
+    fn has_role(&self, role: &str) -> bool {
+        page(self.rest_port, &format!("/{role}")).is_some_and(|(code, _)| code == 200)
     }
 
-    fn wait(&self, role: &str) {
-        wait_for(&format!("{} as {role}", self.name), true, || self.is(role));
+    fn wait_for_role(&self, role: &str) {
+        wait_for(&format!("{} as {role}", self.name), true, || {
+            self.has_role(role)
+        });
     }
 
     fn sql(&self, statement: &str) -> String {
         let output = Command::new(programs().join("psql"))
             .args(["--host=127.0.0.1", "--username=postgres", "-At"])
-            .arg(format!("--port={}", self.postgres))
+            .arg(format!("--port={}", self.postgres_port))
             .args(["-v", "ON_ERROR_STOP=1", "-c", statement, "postgres"])
             .output()
             .unwrap();
@@ -109,22 +112,24 @@ postgresql:
 
 /// Debian's program folder of the newest PostgreSQL.
 fn programs() -> PathBuf {
-    let versions = fs::read_dir("/usr/lib/postgresql");
-    let versions = versions.expect("PostgreSQL is missing: install the Debian package postgresql");
-    let folders = versions.map(|version| version.unwrap().path().join("bin"));
-    folders.max().unwrap()
+    let versions = fs::read_dir("/usr/lib/postgresql")
+        .expect("PostgreSQL is missing: install the Debian package postgresql");
+    versions
+        .map(|version| version.unwrap().path().join("bin"))
+        .max()
+        .unwrap()
 }
 
 #[test]
 #[ignore = "minutes, and needs PostgreSQL: make full SHARD=applications"]
-fn postgresql_changes_its_primary_only_when_that_one_dies() {
+fn patroni_fails_over_only_when_primary_dies() {
     let mut cluster = Cluster::start("patroni", "secret", "/service/");
     let python = python();
     let [a, b] = ["a", "b"].map(|name| Node::new(&cluster, name));
     let mut first = a.start(&python);
-    a.wait("primary");
+    a.wait_for_role("primary");
     let _second = b.start(&python);
-    b.wait("replica");
+    b.wait_for_role("replica");
     a.sql("CREATE TABLE orders (id int PRIMARY KEY); INSERT INTO orders VALUES (1)");
 
     // The store loses its leader, and lacks one member for longer than the primary's TTL.
@@ -132,7 +137,11 @@ fn postgresql_changes_its_primary_only_when_that_one_dies() {
     cluster.servers[leader].kill();
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(TTL + 5) {
-        assert!(a.is("primary"), "the primary gave up: {}", first.log());
+        assert!(
+            a.has_role("primary"),
+            "the primary gave up: {}",
+            first.log()
+        );
         std::thread::sleep(Duration::from_millis(200));
     }
     a.sql("INSERT INTO orders VALUES (2)");
@@ -142,7 +151,7 @@ fn postgresql_changes_its_primary_only_when_that_one_dies() {
         b.sql("SELECT count(*) FROM orders")
     });
     first.kill();
-    b.wait("primary");
+    b.wait_for_role("primary");
     // Patroni reports the role as soon as it holds the lock. PostgreSQL is promoted a moment later.
     wait_for("the end of recovery", "f".to_owned(), || {
         b.sql("SELECT pg_is_in_recovery()")
@@ -150,7 +159,7 @@ fn postgresql_changes_its_primary_only_when_that_one_dies() {
     b.sql("INSERT INTO orders VALUES (3)");
     // The old primary returns as a replica.
     let _first = a.start(&python);
-    a.wait("replica");
+    a.wait_for_role("replica");
     wait_for("orders on the old primary", "3".to_owned(), || {
         a.sql("SELECT count(*) FROM orders")
     });

@@ -1,10 +1,10 @@
-//! tooz, the coordination library of OpenStack: locks and group membership over the JSON gateway.
+//! tooz, the coordination library of OpenStack: locks and group membership over the REST gateway.
 
 use std::{path::Path, process::Command};
 
 use e2e::{Kind, Member, Server, client};
 
-use super::{LIMIT, python};
+use super::{TIMEOUT, python};
 use crate::clients::libraries::run;
 
 #[test]
@@ -15,14 +15,14 @@ fn workers_share_locks_and_groups() {
     let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
     let mut servers = Server::found(folder.path(), &members);
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("applications/tooz_workers.py");
-    let say = |server: &Server| {
+    let run_workers = |server: &Server| {
         let mut command = Command::new(python().join("python"));
         command.arg(&program).arg(server.url());
-        run(command, folder.path(), LIMIT)
+        run(command, folder.path(), TIMEOUT)
     };
     let expected =
         "lock: taken by one\nlock: given on\nmembers: ['one', 'two']\nmembers: ['two']\n";
-    assert_eq!(say(&servers[0]), expected);
+    assert_eq!(run_workers(&servers[0]), expected);
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let leader = runtime.block_on(client::leader(servers[0].url()));
@@ -32,5 +32,5 @@ fn workers_share_locks_and_groups() {
     // A request to a leader that has just died times out, as with etcd, and tooz does not retry.
     let other = &servers[(leader + 1) % 3];
     runtime.block_on(client::put(other.url(), "a", "new leader"));
-    assert_eq!(say(other), expected);
+    assert_eq!(run_workers(other), expected);
 }

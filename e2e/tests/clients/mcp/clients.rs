@@ -10,11 +10,11 @@ use std::{
 use e2e::{Kind, Process, programs};
 use serde_json::json;
 
-use super::harness::{Site, column};
-use crate::clients::libraries::{FETCH, fetched, run};
+use super::harness::{Fixture, column};
+use crate::clients::libraries::{fetch_pinned, install_python_packages, run};
 
 /// How long a program may take on a busy machine.
-pub const LIMIT: Duration = Duration::from_secs(240);
+pub const TIMEOUT: Duration = Duration::from_secs(240);
 
 const EXPECTED: &str = "\
 leader: a
@@ -35,16 +35,11 @@ pub fn sources(name: &str) -> PathBuf {
 }
 
 static ENVIRONMENT: LazyLock<PathBuf> = LazyLock::new(|| {
-    fetched(&sources("mcp-python"), &["requirements.txt"], |folder| {
-        let mut make = Command::new("python3");
-        make.args(["-m", "venv"]).arg(folder.join("venv"));
-        run(make, folder, FETCH);
-        let mut install = Command::new(folder.join("venv/bin/pip"));
-        install
-            .args(["install", "--disable-pip-version-check", "--no-deps", "-r"])
-            .arg(folder.join("requirements.txt"));
-        run(install, folder, FETCH);
-    })
+    fetch_pinned(
+        &sources("mcp-python"),
+        &["requirements.txt"],
+        install_python_packages,
+    )
 });
 
 pub fn python(program: &str) -> Command {
@@ -58,48 +53,50 @@ pub fn python(program: &str) -> Command {
 }
 
 #[test]
-fn the_recipes_run_over_http_against_etcd() {
+fn recipes_run_over_http_against_etcd() {
     let mut command = python("recipes.py");
-    let site = Site::start(Kind::Etcd, &[]);
-    command.arg(site.mcp.url());
-    assert_eq!(run(command, site.folder.path(), LIMIT), EXPECTED);
+    let fixture = Fixture::start(Kind::Etcd, &[]);
+    command.arg(fixture.mcp.url());
+    assert_eq!(run(command, fixture.folder.path(), TIMEOUT), EXPECTED);
 }
 
 #[test]
-fn the_recipes_run_over_stdio_against_cairn() {
+fn recipes_run_over_stdio_against_cairn() {
     let mut command = python("recipes.py");
-    let site = Site::start(Kind::Cairn, &[]);
+    let fixture = Fixture::start(Kind::Cairn, &[]);
     command.arg(programs().join("cairn"));
-    command.args(["mcp", "--endpoints", site.server.url()]);
-    assert_eq!(run(command, site.folder.path(), LIMIT), EXPECTED);
+    command.args(["mcp", "--endpoints", fixture.server.url()]);
+    assert_eq!(run(command, fixture.folder.path(), TIMEOUT), EXPECTED);
 }
 
 #[test]
-fn three_agents_survive_the_loss_of_one() {
+fn three_agents_survive_one_being_killed() {
     LazyLock::force(&ENVIRONMENT);
-    let site = Site::start(Kind::Cairn, &[]);
+    let fixture = Fixture::start(Kind::Cairn, &[]);
     for n in 1..=6 {
-        site.mcp.create(&format!("tasks/{n}"), &n.to_string());
+        fixture.mcp.create(&format!("tasks/{n}"), &n.to_string());
     }
     let start = |name: &str, seconds: &str| {
-        let log = site.folder.path().join(name);
-        Process::of(
+        let log = fixture.folder.path().join(name);
+        Process::spawn(
             python("agent.py"),
             &log,
-            &[name, seconds, &site.mcp.url()],
+            &[name, seconds, &fixture.mcp.url()],
             &[],
         )
     };
+
     let mut slow = start("a", "1000");
     slow.wait_for("working on 1");
     let mut others = [start("b", "0.2"), start("c", "0.2")];
-    let second = json!({"key": "results/2", "after_revision": 0, "wait_seconds": 100});
-    site.mcp.ok("wait", second);
+    let second_result = json!({"key": "results/2", "after_revision": 0, "wait_seconds": 100});
+    fixture.mcp.ok("wait", second_result);
     slow.kill();
     for agent in &mut others {
         assert!(agent.wait_end().success(), "{}", agent.log());
     }
-    let results = site.mcp.ok("list", json!({"prefix": "results/"}));
+
+    let results = fixture.mcp.ok("list", json!({"prefix": "results/"}));
     let results: Vec<String> =
         serde_json::from_value(column(&results["entries"], "value")).unwrap();
     assert_eq!(results.len(), 6);

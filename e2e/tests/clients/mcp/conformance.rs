@@ -6,10 +6,10 @@ use e2e::{Kind, programs};
 use serde_json::{Value, json};
 
 use super::{
-    clients::{LIMIT, sources},
-    harness::{Site, column},
+    clients::{TIMEOUT, sources},
+    harness::{Fixture, column},
 };
-use crate::clients::libraries::{FETCH, fetched, install_npm_packages, run};
+use crate::clients::libraries::{FETCH_TIMEOUT, fetch_pinned, install_npm_packages, run};
 
 /// The suite needs this major version of Node, or a newer one. Debian's is older.
 const MIN_NODE: u32 = 22;
@@ -123,7 +123,7 @@ fn has_recent_node() -> bool {
 /// The folder with the packages, and with a Node of its own if the system's is too old.
 static PACKAGES: LazyLock<PathBuf> = LazyLock::new(|| {
     let pins = ["package.json", "package-lock.json"];
-    fetched(&sources("mcp-tools"), &pins, |folder| {
+    fetch_pinned(&sources("mcp-tools"), &pins, |folder| {
         if !has_recent_node() {
             let found = Command::new("micromamba").arg("--version").output();
             assert!(
@@ -134,15 +134,15 @@ static PACKAGES: LazyLock<PathBuf> = LazyLock::new(|| {
             create
                 .args(["create", "-y", "-c", "conda-forge", NODE_PACKAGE, "-p"])
                 .arg(folder.join("node"));
-            run(create, folder, FETCH);
+            run(create, folder, FETCH_TIMEOUT);
         }
         install_npm_packages(folder);
     })
 });
 
 /// Runs a program of the packages. What it stores goes to the folder of the test.
-fn run_package(site: &Site, program: &str, arguments: &[&str]) -> String {
-    let folder = site.folder.path();
+fn run_package(fixture: &Fixture, program: &str, arguments: &[&str]) -> String {
+    let folder = fixture.folder.path();
     let mut command = Command::new(PACKAGES.join("node_modules/.bin").join(program));
     command.args(arguments).current_dir(folder).env_clear();
     let path = env::var_os("PATH").unwrap();
@@ -150,18 +150,18 @@ fn run_package(site: &Site, program: &str, arguments: &[&str]) -> String {
     command
         .env("HOME", folder)
         .env("PATH", env::join_paths(path).unwrap());
-    run(command, folder, LIMIT)
+    run(command, folder, TIMEOUT)
 }
 
 #[test]
 #[ignore = "installs 150 MB of packages: make full SHARD=mcp"]
-fn the_suite_passes_but_for_the_excused_scenarios() {
-    let site = Site::start(Kind::Cairn, &[]);
+fn conformance_suite_passes_except_excused_scenarios() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
     let excused: Vec<_> = EXCUSED.iter().flat_map(|(_, names)| *names).collect();
     // JSON is YAML.
     let baseline = json!({"server": excused}).to_string();
-    fs::write(site.folder.path().join("excused.yml"), baseline).unwrap();
-    let url = format!("--url={}", site.mcp.url());
+    fs::write(fixture.folder.path().join("excused.yml"), baseline).unwrap();
+    let url = format!("--url={}", fixture.mcp.url());
     for (version, passed) in PASSED {
         let arguments = [
             "server",
@@ -171,7 +171,7 @@ fn the_suite_passes_but_for_the_excused_scenarios() {
             "--expected-failures=excused.yml",
         ];
         // The suite fails if an excused scenario passes, or another one fails.
-        let output = run_package(&site, "conformance", &arguments);
+        let output = run_package(&fixture, "conformance", &arguments);
         for (scenario, checks) in passed {
             let line = format!(" {scenario}: {checks} passed");
             assert!(output.contains(&line), "{version}:{line} in {output}");
@@ -181,13 +181,14 @@ fn the_suite_passes_but_for_the_excused_scenarios() {
 
 #[test]
 #[ignore = "installs 150 MB of packages: make full SHARD=mcp"]
-fn the_inspector_accepts_the_schemas_and_calls_tools() {
-    let site = Site::start(Kind::Cairn, &["--allow-delete"]);
+fn inspector_accepts_schemas_and_calls_tools() {
+    let fixture = Fixture::start(Kind::Cairn, &["--allow-delete"]);
     let cairn = programs().join("cairn");
-    let stdio = json!({"command": cairn, "args": ["mcp", "--endpoints", site.server.url(), "--allow-delete"]});
-    let servers = json!({"stdio": stdio, "http": {"type": "http", "url": site.mcp.url()}});
+    let stdio = json!({"command": cairn, "args": ["mcp", "--endpoints", fixture.server.url(), "--allow-delete"]});
+    let servers = json!({"stdio": stdio, "http": {"type": "http", "url": fixture.mcp.url()}});
     let config = json!({"mcpServers": servers}).to_string();
-    fs::write(site.folder.path().join("servers.json"), config).unwrap();
+    fs::write(fixture.folder.path().join("servers.json"), config).unwrap();
+
     for server in ["stdio", "http"] {
         for era in ["legacy", "modern"] {
             let inspect = |more: &[&str]| -> Value {
@@ -202,13 +203,17 @@ fn the_inspector_accepts_the_schemas_and_calls_tools() {
                     "--format",
                     "json",
                 ];
-                let output = run_package(&site, "mcp-inspector", &[&common, more].concat());
+                let output = run_package(&fixture, "mcp-inspector", &[&common, more].concat());
                 serde_json::from_str(&output).unwrap()
             };
+
             let listed = inspect(&["--method", "tools/list", "--strict"]);
-            let names = "claim renew release hand_over read write list wait register find delete";
-            let names: Value = names.split(' ').collect();
+            let names: Value =
+                "claim renew release hand_over read write list wait register find delete"
+                    .split(' ')
+                    .collect();
             assert_eq!(column(&listed["result"]["tools"], "name"), names);
+
             let name = format!("name={server}-{era}");
             let claimed = inspect(&[
                 "--method",
@@ -221,7 +226,7 @@ fn the_inspector_accepts_the_schemas_and_calls_tools() {
                 "ttl_seconds=600",
             ]);
             let handle = &claimed["result"]["structuredContent"]["handle"];
-            site.mcp.ok("renew", json!({"handle": handle}));
+            fixture.mcp.ok("renew", json!({"handle": handle}));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A store that is away, members that fail, and responses that are lost.
+//! A store that is down, members that fail, and responses that are lost.
 
 use std::{
     io::{Read, Write},
@@ -15,32 +15,32 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::{
-    harness::{Instance, Site, finish, on_both, until},
-    store::Direct,
+    harness::{Fixture, Instance, finish_call, on_both_stores, until},
+    store::StoreClient,
 };
 
 #[test]
-fn a_store_that_is_away_is_an_error_until_it_returns() {
-    let mut site = Site::start(Kind::Cairn, &[]);
-    site.server.kill();
-    let mcp = site.add_instance(&["--command-timeout=1s"]);
+fn unreachable_store_fails_calls_until_restart() {
+    let mut fixture = Fixture::start(Kind::Cairn, &[]);
+    fixture.server.kill();
+    let mcp = fixture.add_instance(&["--command-timeout=1s"]);
     let error = mcp.fails("unavailable", "read", json!({"key": "k"}));
     assert_eq!(error["retry_after_ms"], 1000);
     assert!(
         error["message"]
             .as_str()
             .unwrap()
-            .contains(site.server.url()),
+            .contains(fixture.server.url()),
         "{error}"
     );
-    site.server.restart();
+    fixture.server.restart();
     until("the store answers", || {
         mcp.try_call("read", json!({"key": "k"})).unwrap().is_ok()
     });
 }
 
 #[test]
-fn a_wait_continues_on_another_member() {
+fn wait_continues_on_another_member() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let members = ["a", "b", "c"].map(|name| Member::new(kind, name));
@@ -52,15 +52,17 @@ fn a_wait_continues_on_another_member() {
             &endpoints.join(","),
             &["--command-timeout=50s"],
         );
+
         let claim = mcp.ok(
             "claim",
             json!({"name": "n", "holder": "a", "ttl_seconds": 600}),
         );
-        let waiting = mcp.begin(
+        let waiting = mcp.begin_call(
             "wait",
             json!({"after_revision": claim["token"], "wait_seconds": 100}),
         );
-        let watchers = |server: &Server| Direct::new(server.url()).count_watchers();
+
+        let watchers = |server: &Server| StoreClient::new(server.url()).count_watchers();
         until("the call waits", || {
             servers.iter().map(watchers).sum::<usize>() == 1
         });
@@ -69,25 +71,27 @@ fn a_wait_continues_on_another_member() {
             .find(|server| watchers(server) == 1)
             .unwrap()
             .kill();
+
         mcp.ok("renew", json!({"handle": claim["handle"]}));
         let write =
             json!({"key": "k", "value": "v", "if_revision": 0, "idempotency_key": "only-once"});
         let written = mcp.ok("write", write);
         assert_eq!(
-            finish(waiting).unwrap()["changes"][0]["revision"],
+            finish_call(waiting).unwrap()["changes"][0]["revision"],
             written["revision"]
         );
     }
 }
 
-/// Forwards connections to the store. After a request with [`LOSE`] in it, it drops all responses until it is cut.
+/// Forwards connections to the store. After a request with [`LOSS_MARKER`] in it, it drops all responses of that
+/// connection.
 struct Relay {
     url: String,
     is_armed: Arc<AtomicBool>,
     connections: Arc<Mutex<Vec<TcpStream>>>,
 }
 
-const LOSE: &str = "lose-the-response";
+const LOSS_MARKER: &str = "lose-the-response";
 
 impl Relay {
     fn start(store: &str) -> Self {
@@ -98,7 +102,9 @@ impl Relay {
             connections: Arc::default(),
         };
         let store = store.trim_start_matches("http://").to_owned();
-        let (is_armed, connections) = (relay.is_armed.clone(), relay.connections.clone());
+        let is_armed = relay.is_armed.clone();
+        let connections = relay.connections.clone();
+
         thread::spawn(move || {
             for client in listener.incoming().map_while(Result::ok) {
                 // The relay has been dropped.
@@ -107,24 +113,26 @@ impl Relay {
                 }
                 let server = TcpStream::connect(&store).unwrap();
                 connections.lock().push(client.try_clone().unwrap());
-                let is_losing = Arc::new(AtomicBool::new(false));
-                let (is_armed, begins_losing) = (is_armed.clone(), is_losing.clone());
+
+                let drops_responses = Arc::new(AtomicBool::new(false));
+                let is_armed = is_armed.clone();
+                let starts_dropping = drops_responses.clone();
                 forward(&client, &server, move |bytes| {
                     let is_marked = bytes
-                        .windows(LOSE.len())
-                        .any(|part| part == LOSE.as_bytes());
+                        .windows(LOSS_MARKER.len())
+                        .any(|part| part == LOSS_MARKER.as_bytes());
                     if is_marked && is_armed.swap(false, SeqCst) {
-                        begins_losing.store(true, SeqCst);
+                        starts_dropping.store(true, SeqCst);
                     }
                     true
                 });
-                forward(&server, &client, move |_| !is_losing.load(SeqCst));
+                forward(&server, &client, move |_| !drops_responses.load(SeqCst));
             }
         });
         relay
     }
 
-    fn cut(&self) {
+    fn close_connections(&self) {
         let connections = std::mem::take(&mut *self.connections.lock());
         for connection in connections {
             let _ = connection.shutdown(Shutdown::Both);
@@ -134,20 +142,25 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        self.cut();
+        self.close_connections();
         self.connections = Arc::default();
         // Wakes the thread that accepts.
         let _ = TcpStream::connect(self.url.trim_start_matches("http://"));
     }
 }
 
-fn forward(from: &TcpStream, to: &TcpStream, passes: impl Fn(&[u8]) -> bool + Send + 'static) {
-    let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+fn forward(
+    from: &TcpStream,
+    to: &TcpStream,
+    should_forward: impl Fn(&[u8]) -> bool + Send + 'static,
+) {
+    let mut from = from.try_clone().unwrap();
+    let mut to = to.try_clone().unwrap();
     to.set_nodelay(true).unwrap();
     thread::spawn(move || {
         let mut buffer = vec![0; 1 << 16];
         while let Ok(count @ 1..) = from.read(&mut buffer) {
-            if passes(&buffer[..count]) && to.write_all(&buffer[..count]).is_err() {
+            if should_forward(&buffer[..count]) && to.write_all(&buffer[..count]).is_err() {
                 break;
             }
         }
@@ -156,46 +169,51 @@ fn forward(from: &TcpStream, to: &TcpStream, passes: impl Fn(&[u8]) -> bool + Se
 }
 
 #[test]
-fn a_change_whose_response_is_lost_is_applied_once() {
-    on_both(&[], |site| {
-        let relay = Relay::start(site.server.url());
-        let mcp = Instance::start(site.folder.path(), &relay.url, &["--command-timeout=50s"]);
+fn change_with_lost_response_applies_once() {
+    on_both_stores(&[], |fixture| {
+        let relay = Relay::start(fixture.server.url());
+        let mcp = Instance::start(
+            fixture.folder.path(),
+            &relay.url,
+            &["--command-timeout=50s"],
+        );
         // Returns the result, and the revision at which the first attempt was applied.
-        let lose = |tool: &str, key: &str, arguments: Value| {
-            let applied = || {
-                site.store
+        let call_losing_response = |tool: &str, key: &str, arguments: Value| {
+            let mod_revision = || {
+                fixture
+                    .store
                     .list(key)
                     .first()
                     .map(|found| found.mod_revision())
             };
-            let before = applied();
+            let before = mod_revision();
             relay.is_armed.store(true, SeqCst);
-            let call = mcp.begin(tool, arguments);
-            until("the change is applied", || applied() != before);
-            let revision = applied();
-            relay.cut();
-            let result = finish(call);
-            assert_eq!(applied(), revision, "{tool}");
+            let call = mcp.begin_call(tool, arguments);
+            until("the change is applied", || mod_revision() != before);
+            let revision = mod_revision();
+            relay.close_connections();
+            let result = finish_call(call);
+            assert_eq!(mod_revision(), revision, "{tool}");
             (result, json!(revision))
         };
-        let claim = json!({"name": "n", "holder": LOSE, "ttl_seconds": 600});
-        let (claimed, revision) = lose("claim", "mcp/claims/n", claim);
+
+        let claim = json!({"name": "n", "holder": LOSS_MARKER, "ttl_seconds": 600});
+        let (claimed, revision) = call_losing_response("claim", "mcp/claims/n", claim);
         let claimed = claimed.unwrap();
         assert_eq!(claimed["token"], revision);
-        let hand_over = json!({"handle": claimed["handle"], "to": LOSE});
-        let (handed, revision) = lose("hand_over", "mcp/claims/n", hand_over);
+        let hand_over = json!({"handle": claimed["handle"], "to": LOSS_MARKER});
+        let (handed, revision) = call_losing_response("hand_over", "mcp/claims/n", hand_over);
         assert_eq!(handed.as_ref().unwrap()["token"], revision);
         mcp.ok("renew", json!({"handle": handed.unwrap()["handle"]}));
-        let register = json!({"service": "s", "address": LOSE});
-        let (registered, _) = lose("register", "mcp/services/", register);
+        let register = json!({"service": "s", "address": LOSS_MARKER});
+        let (registered, _) = call_losing_response("register", "mcp/services/", register);
         mcp.ok("renew", json!({"handle": registered.unwrap()["handle"]}));
 
-        let write =
-            json!({"key": "a", "value": LOSE, "if_revision": 0, "idempotency_key": "only-once"});
-        let (written, revision) = lose("write", "mcp/keys/a", write);
+        let write = json!({"key": "a", "value": LOSS_MARKER, "if_revision": 0, "idempotency_key": "only-once"});
+        let (written, revision) = call_losing_response("write", "mcp/keys/a", write);
         assert_eq!(written.unwrap()["revision"], revision);
-        let write = json!({"key": "b", "value": LOSE, "if_revision": 0});
-        let (written, _) = lose("write", "mcp/keys/b", write);
+        let write = json!({"key": "b", "value": LOSS_MARKER, "if_revision": 0});
+        let (written, _) = call_losing_response("write", "mcp/keys/b", write);
         assert_eq!(written.unwrap_err()["error"], "outcome_unknown");
     });
 }

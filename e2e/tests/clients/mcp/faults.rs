@@ -1,5 +1,5 @@
 //! Agents compete for one name while they pause beyond their time to live, and members and instances are killed, and
-//! their clocks jump. The crate `history` checks each call to the store. The store's history is then compared with the
+//! their clocks jump. The crate `checker` checks each call to the store. The store's history is then compared with the
 //! answers that the agents got.
 
 use std::{
@@ -18,18 +18,18 @@ use serde_json::{Value, json};
 use super::{
     harness::{Client, Instance, until},
     recorder::Recorder,
-    store::Direct,
+    store::StoreClient,
 };
 
 const NAME: &str = "lock";
 const TTL_SECONDS: u64 = 2;
 const AGENTS: u64 = 4;
 /// How far a clock is off: by more than a time to live, up to years.
-const OFFSETS: [&str; 6] = ["+0", "+5", "-5", "+2h", "-2h", "+400d"];
+const CLOCK_OFFSETS: [&str; 6] = ["+0", "+5", "-5", "+2h", "-2h", "+400d"];
 
 /// What the agents saw.
 #[derive(Default)]
-struct Seen {
+struct Observations {
     /// The holder of each token.
     holders: BTreeMap<i64, String>,
     /// The revision of each acknowledged write, by its key. `None` if it was refused.
@@ -43,14 +43,14 @@ struct Seen {
 struct Agent<'a> {
     id: u64,
     calls: u64,
-    random: StdRng,
+    rng: StdRng,
     instances: [Client; 2],
-    seen: &'a Mutex<Seen>,
+    observations: &'a Mutex<Observations>,
 }
 
 impl Agent<'_> {
     /// A name that no other call has.
-    fn unique(&mut self) -> String {
+    fn unique_name(&mut self) -> String {
         self.calls += 1;
         format!("agent-{}-{}", self.id, self.calls)
     }
@@ -59,7 +59,7 @@ impl Agent<'_> {
     fn call(&mut self, tool: &str, arguments: &Value) -> Result<Value, String> {
         let began = Instant::now();
         loop {
-            let instance = self.instances[self.random.random_range(0..2)];
+            let instance = self.instances[self.rng.random_range(0..2)];
             match instance.try_call(tool, arguments.clone()) {
                 Some(Ok(answer)) => return Ok(answer),
                 Some(Err(error)) if error["error"] != "unavailable" => {
@@ -71,47 +71,55 @@ impl Agent<'_> {
         }
     }
 
-    fn change(&mut self, tool: &str, mut arguments: Value) -> Result<Value, String> {
-        arguments["idempotency_key"] = json!(self.unique());
+    fn call_idempotent(&mut self, tool: &str, mut arguments: Value) -> Result<Value, String> {
+        arguments["idempotency_key"] = json!(self.unique_name());
         self.call(tool, &arguments)
     }
 
     /// Calls `claim` or `hand_over`.
     fn acquire(&mut self, tool: &str, mut arguments: Value, refusal: &str) -> Option<Value> {
         arguments["ttl_seconds"] = json!(TTL_SECONDS);
-        let earlier = self.seen.lock().holders.keys().max().copied();
-        let claim = self.change(tool, arguments);
+        let highest_token = self.observations.lock().holders.keys().max().copied();
+        let claim = self.call_idempotent(tool, arguments);
         // A claim can end before its call is repeated.
-        let is_expected = |code: &String| assert!(code == refusal || code == "lost", "{code}");
-        let claim = claim.inspect_err(is_expected).ok()?;
+        let assert_expected = |code: &String| assert!(code == refusal || code == "lost", "{code}");
+        let claim = claim.inspect_err(assert_expected).ok()?;
+
         let token = claim["token"].as_i64().unwrap();
-        assert!(Some(token) > earlier, "token {token} after {earlier:?}");
+        assert!(
+            Some(token) > highest_token,
+            "token {token} after {highest_token:?}"
+        );
         let holder = claim["holder"].as_str().unwrap().to_owned();
-        let other = self.seen.lock().holders.insert(token, holder);
-        assert_eq!(other, None, "two holders got token {token}");
+        let previous_holder = self.observations.lock().holders.insert(token, holder);
+        assert_eq!(previous_holder, None, "two holders got token {token}");
         Some(claim)
     }
 
     /// Writes a new key with the token as its value. Returns whether it was accepted.
     fn write(&mut self, claim: &Value) -> bool {
-        let (key, token) = (self.unique(), &claim["token"]);
+        let key = self.unique_name();
+        let token = &claim["token"];
         let fence = json!({"name": NAME, "token": token});
         let write =
             json!({"key": key, "value": token.to_string(), "if_revision": 0, "fence": fence});
-        let written = self.change("write", write);
-        let written = written.inspect_err(|code| assert_eq!(code, "fenced")).ok();
+        let written = self
+            .call_idempotent("write", write)
+            .inspect_err(|code| assert_eq!(code, "fenced"))
+            .ok();
         let revision = written.map(|answer| answer["revision"].as_i64().unwrap());
-        self.seen.lock().writes.insert(key, revision);
+        self.observations.lock().writes.insert(key, revision);
         revision.is_some()
     }
 
     fn take_turn(&mut self) {
-        let arguments = json!({"name": NAME, "holder": self.unique(), "wait_seconds": 1});
+        let arguments = json!({"name": NAME, "holder": self.unique_name(), "wait_seconds": 1});
         let Some(mut claim) = self.acquire("claim", arguments, "held") else {
             return;
         };
         self.write(&claim);
-        match self.random.random_range(0..12) {
+
+        match self.rng.random_range(0..12) {
             0 => {
                 // The pause lasts until the store has ended the claim. A leader election extends leases.
                 let read = json!({"space": "claims", "key": NAME});
@@ -121,10 +129,10 @@ impl Agent<'_> {
                 assert!(!self.write(&claim), "a write with the expired {claim}");
                 let renewed = self.call("renew", &json!({"handle": claim["handle"]}));
                 assert_eq!(renewed.unwrap_err(), "lost");
-                self.seen.lock().late_writes += 1;
+                self.observations.lock().late_writes += 1;
             }
             1..4 => {
-                let to = format!("{} from {}", self.unique(), claim["token"]);
+                let to = format!("{} from {}", self.unique_name(), claim["token"]);
                 let arguments = json!({"handle": claim["handle"], "to": to});
                 if let Some(next) = self.acquire("hand_over", arguments, "lost") {
                     assert!(!self.write(&claim), "a write with the replaced {claim}");
@@ -136,8 +144,9 @@ impl Agent<'_> {
                 assert!(renewed.err().is_none_or(|code| code == "lost"));
             }
         }
+
         self.write(&claim);
-        self.change("release", json!({"handle": claim["handle"]}))
+        self.call_idempotent("release", json!({"handle": claim["handle"]}))
             .unwrap();
         sleep(Duration::from_millis(20));
     }
@@ -145,26 +154,28 @@ impl Agent<'_> {
     fn observe(&mut self, after: &mut Value) {
         let wait = json!({"space": "claims", "after_revision": after, "wait_seconds": 1});
         let answer = self.call("wait", &wait).unwrap();
-        let changes = answer["changes"].as_array().unwrap().iter();
-        let changes = changes.map(|change| {
+        let changes = answer["changes"].as_array().unwrap().iter().map(|change| {
             (
                 change["revision"].as_i64().unwrap(),
                 change["deleted"] == true,
             )
         });
-        self.seen.lock().changes.extend(changes);
+        self.observations.lock().changes.extend(changes);
         *after = answer["store_revision"].clone();
     }
 }
 
-/// Replays the store's history.
-fn check(history: &[Event], seen: &Seen) {
-    let (mut holders, mut writes, mut changes) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+/// Replays the store's history, and compares it with what the agents saw.
+fn check_history(history: &[Event], observations: &Observations) {
+    let mut holders = BTreeMap::new();
+    let mut writes = BTreeMap::new();
+    let mut changes = Vec::new();
     let mut token = None;
     for event in history {
-        let found = event.kv().unwrap();
-        let (key, value) = (found.key_str().unwrap(), found.value_str().unwrap());
-        let revision = found.mod_revision();
+        let kv = event.kv().unwrap();
+        let key = kv.key_str().unwrap();
+        let value = kv.value_str().unwrap();
+        let revision = kv.mod_revision();
         if key.starts_with("mcp/claims/") {
             let is_deleted = event.event_type() == EventType::Delete;
             changes.push((revision, is_deleted));
@@ -189,24 +200,26 @@ fn check(history: &[Event], seen: &Seen) {
             );
         }
     }
+
     // The store can have more: a claim that ends before its call is repeated is never reported.
-    for (token, holder) in &seen.holders {
+    for (token, holder) in &observations.holders {
         assert_eq!(holders.get(token), Some(holder), "token {token}");
     }
-    for (key, revision) in &seen.writes {
+    for (key, revision) in &observations.writes {
         assert_eq!(writes.get(key.as_str()), revision.as_ref(), "{key}");
     }
     assert!(
-        changes.starts_with(&seen.changes),
+        changes.starts_with(&observations.changes),
         "wait lost or repeated a change"
     );
+
     println!(
         "{} holders, {} writes, {} refused, {} of them after a pause; wait saw {} of {} changes",
         holders.len(),
         writes.len(),
-        seen.writes.len() - writes.len(),
-        seen.late_writes,
-        seen.changes.len(),
+        observations.writes.len() - writes.len(),
+        observations.late_writes,
+        observations.changes.len(),
         changes.len()
     );
 }
@@ -224,6 +237,8 @@ fn run(kind: Kind, rounds: u64) {
     let seed = setting("CAIRN_SEED", 1);
     println!("CAIRN_SEED={seed}");
     let folder = tempfile::tempdir().unwrap();
+
+    // Three clocks for the members, and two for the instances of `cairn mcp`.
     let clocks = [0, 1, 2, 3, 4].map(|n| Clock::new(folder.path().join(format!("clock-{n}"))));
     let members = [0, 1, 2]
         .map(|n| Member::new(kind, &format!("m{n}")).with_environment(clocks[n].environment()));
@@ -240,20 +255,25 @@ fn run(kind: Kind, rounds: u64) {
         .with_clock(clock)
     });
     let clients = instances.each_ref().map(|instance| instance.client);
-    let (seen, is_over) = (Mutex::new(Seen::default()), AtomicBool::new(false));
+
+    let observations = Mutex::new(Observations::default());
+    let is_stopped = AtomicBool::new(false);
     thread::scope(|scope| {
-        let _stop = StopOnDrop(&is_over);
+        let _stop = StopOnDrop(&is_stopped);
+
+        // The last agent only observes the changes of the claim.
         for id in 0..=AGENTS {
             let mut agent = Agent {
                 id,
                 calls: 0,
-                random: StdRng::seed_from_u64(seed * 100 + id),
+                rng: StdRng::seed_from_u64(seed * 100 + id),
                 instances: clients,
-                seen: &seen,
+                observations: &observations,
             };
-            let (is_over, mut after) = (&is_over, json!(0));
+            let is_stopped = &is_stopped;
+            let mut after = json!(0);
             scope.spawn(move || {
-                while !is_over.load(SeqCst) {
+                while !is_stopped.load(SeqCst) {
                     match id {
                         AGENTS => agent.observe(&mut after),
                         _ => agent.take_turn(),
@@ -261,41 +281,50 @@ fn run(kind: Kind, rounds: u64) {
                 }
             });
         }
-        let progress = || {
-            let before = seen.lock().holders.len();
+
+        let wait_for_new_holders = || {
+            let before = observations.lock().holders.len();
             until("the name has new holders", || {
-                seen.lock().holders.len() >= before + 3
+                observations.lock().holders.len() >= before + 3
             });
         };
-        let mut random = StdRng::seed_from_u64(seed);
+
+        let mut rng = StdRng::seed_from_u64(seed);
         for round in 0..rounds {
             for clock in &clocks {
-                clock.set(OFFSETS[random.random_range(0..OFFSETS.len())]);
+                clock.set(CLOCK_OFFSETS[rng.random_range(0..CLOCK_OFFSETS.len())]);
             }
-            progress();
-            instances[random.random_range(0..2)].restart();
+            wait_for_new_holders();
+            instances[rng.random_range(0..2)].restart();
             // Each member has its turn, so the leader has one too.
             let server = &mut servers[round as usize % 3];
             if round % 4 == 3 {
                 server.signal("STOP");
-                progress();
+                wait_for_new_holders();
                 server.signal("CONT");
             } else {
                 server.kill();
-                progress();
+                wait_for_new_holders();
                 server.restart();
             }
         }
-        until("a paused agent has written", || seen.lock().late_writes > 0);
-        let newest = *seen.lock().holders.keys().max().unwrap();
+
+        until("a paused agent has written", || {
+            observations.lock().late_writes > 0
+        });
+        let newest = *observations.lock().holders.keys().max().unwrap();
         until("wait has caught up", || {
-            seen.lock().changes.contains(&(newest, false))
+            observations.lock().changes.contains(&(newest, false))
         });
     });
+
     let summary = recorder.check(servers[0].url());
     assert!(summary.writes > 0 && summary.expired > 0, "{summary:?}");
     println!("{summary:?}");
-    check(&Direct::new(servers[0].url()).history("mcp/"), &seen.lock());
+    check_history(
+        &StoreClient::new(servers[0].url()).history("mcp/"),
+        &observations.lock(),
+    );
 }
 
 #[test]

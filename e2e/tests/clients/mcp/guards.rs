@@ -3,10 +3,10 @@
 use e2e::{Kind, Process};
 use serde_json::{Value, json};
 
-use super::harness::{Site, column, finish, on_both, request, tool_call};
+use super::harness::{Fixture, column, finish_call, on_both_stores, request, tool_call};
 
 #[test]
-fn wrong_flags_are_refused_before_anything_listens() {
+fn invalid_flags_are_refused_before_listening() {
     let folder = tempfile::tempdir().unwrap();
     // The certificate files do not exist, so none of these could listen even without its check.
     let tls = "--cert-file=missing.crt --key-file=missing.key";
@@ -40,8 +40,8 @@ fn wrong_flags_are_refused_before_anything_listens() {
 }
 
 #[test]
-fn wrong_arguments_are_refused_with_their_names() {
-    let site = Site::start(Kind::Cairn, &[]);
+fn invalid_arguments_are_named_in_errors() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
     let with = |mut base: Value, name: &str, value: Value| {
         base[name] = value;
         base
@@ -57,7 +57,9 @@ fn wrong_arguments_are_refused_with_their_names() {
         let base = json!({"key": "k", "value": "!", "if_revision": 0});
         ("write", with(base, name, value), name)
     };
-    for (tool, arguments, named) in [
+
+    // The tool, its arguments, and a text that the error must contain.
+    for (tool, arguments, expected_text) in [
         claim("name", json!("")),
         claim("holder", json!("a".repeat(513))),
         claim("ttl_seconds", json!(0)),
@@ -85,19 +87,20 @@ fn wrong_arguments_are_refused_with_their_names() {
             "slash",
         ),
     ] {
-        let error = site.mcp.fails("invalid_argument", tool, arguments);
+        let error = fixture.mcp.fails("invalid_argument", tool, arguments);
         assert!(
-            error["message"].as_str().unwrap().contains(named),
+            error["message"].as_str().unwrap().contains(expected_text),
             "{error}"
         );
     }
-    assert!(site.store.list("mcp/").is_empty());
+    assert!(fixture.store.list("mcp/").is_empty());
 }
 
 #[test]
-fn nothing_reaches_beyond_the_prefix() {
-    on_both(&["--prefix=team/"], |site| {
-        let (mcp, store) = (&site.mcp, &site.store);
+fn tools_cannot_escape_prefix() {
+    on_both_stores(&["--prefix=team/"], |fixture| {
+        let mcp = &fixture.mcp;
+        let store = &fixture.store;
         let lease = store.grant(600);
         let revision = store.put(&["secret", "team0", "team/other"], b"v", lease);
         let claim = mcp.ok(
@@ -109,7 +112,7 @@ fn nothing_reaches_beyond_the_prefix() {
             mcp.fails("lost", "renew", invented.clone());
             assert_eq!(mcp.ok("release", invented)["released"], false);
         }
-        let other = site.add_instance(&["--prefix=other/"]);
+        let other = fixture.add_instance(&["--prefix=other/"]);
         other.fails("lost", "renew", json!({"handle": claim["handle"]}));
 
         // A claim that another client has attached to its own lease.
@@ -138,7 +141,7 @@ fn http_requests_are_checked() {
         "--allowed-hosts=mcp.test",
         "--allowed-origins=https://app.test",
     ];
-    let site = Site::start(Kind::Cairn, &flags);
+    let fixture = Fixture::start(Kind::Cairn, &flags);
     let list = request("tools/list", json!({}));
     for (header, status) in [
         ("Host: other.test", 403),
@@ -151,34 +154,43 @@ fn http_requests_are_checked() {
         ("Origin: https://app.test", 200),
         ("Authorization: Bearer token", 401),
     ] {
-        assert_eq!(site.mcp.post(&list, &[header]).0, status, "{header}");
+        assert_eq!(fixture.mcp.post(&list, &[header]).0, status, "{header}");
     }
     let large = tool_call("read", json!({"key": "k".repeat(512 << 10)}));
-    assert_eq!(site.mcp.post(&large, &[]).0, 413);
+    assert_eq!(fixture.mcp.post(&large, &[]).0, 413);
 
-    assert!(!site.mcp.post(&list, &[]).1.contains("\"name\":\"delete\""));
-    let revision = site.mcp.create("k", "v");
+    assert!(
+        !fixture
+            .mcp
+            .post(&list, &[])
+            .1
+            .contains("\"name\":\"delete\"")
+    );
+    let revision = fixture.mcp.create("k", "v");
     let delete = json!({"key": "k", "if_revision": revision, "confirm": true});
-    let (_, refusal) = site.mcp.post(&tool_call("delete", delete), &[]);
+    let (_, refusal) = fixture.mcp.post(&tool_call("delete", delete), &[]);
     assert!(refusal.contains("--allow-delete"), "{refusal}");
 }
 
 #[test]
 #[ignore = "opens more than a thousand connections: make full SHARD=mcp"]
-fn too_many_waits_are_refused_and_do_not_block_other_calls() {
+fn excess_waits_are_refused_without_blocking_others() {
     let limit = rustix::process::Resource::Nofile;
     let mut files = rustix::process::getrlimit(limit);
     files.current = files.maximum;
     rustix::process::setrlimit(limit, files).unwrap();
-    let site = Site::start(Kind::Cairn, &[]);
+    let fixture = Fixture::start(Kind::Cairn, &[]);
     let wait = json!({"after_revision": 1, "wait_seconds": 300});
     let waits: Vec<_> = (0..1024)
-        .map(|_| site.mcp.begin("wait", wait.clone()))
+        .map(|_| fixture.mcp.begin_call("wait", wait.clone()))
         .collect();
-    site.store.wait_for_watchers(waits.len());
-    assert_eq!(site.mcp.fails("busy", "wait", wait)["retry_after_ms"], 1000);
-    site.mcp.create("k", "v");
+    fixture.store.wait_for_watchers(waits.len());
+    assert_eq!(
+        fixture.mcp.fails("busy", "wait", wait)["retry_after_ms"],
+        1000
+    );
+    fixture.mcp.create("k", "v");
     for waiting in waits {
-        assert_eq!(finish(waiting).unwrap()["changes"][0]["key"], "k");
+        assert_eq!(finish_call(waiting).unwrap()["changes"][0]["key"], "k");
     }
 }

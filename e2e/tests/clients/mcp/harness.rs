@@ -11,7 +11,7 @@ use e2e::{Kind, Process, Server, client::LIMIT, free_port};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::store::Direct;
+use super::store::StoreClient;
 
 const VERSION: &str = "2026-07-28";
 const PATH: &str = "/mcp";
@@ -19,23 +19,23 @@ const PATH: &str = "/mcp";
 const READY: &str = "serving MCP over HTTP";
 
 /// A store of one member, with an instance in front of it.
-pub struct Site {
+pub struct Fixture {
     pub mcp: Instance,
-    pub store: Direct,
+    pub store: StoreClient,
     pub server: Server,
     pub folder: TempDir,
 }
 
-impl Site {
+impl Fixture {
     pub fn start(kind: Kind, flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        Self::around(Server::start(kind, folder.path(), &[]), folder, flags)
+        Self::with_server(Server::start(kind, folder.path(), &[]), folder, flags)
     }
 
-    pub fn around(server: Server, folder: TempDir, flags: &[&str]) -> Self {
+    pub fn with_server(server: Server, folder: TempDir, flags: &[&str]) -> Self {
         Self {
             mcp: Instance::start(folder.path(), server.url(), flags),
-            store: Direct::new(server.url()),
+            store: StoreClient::new(server.url()),
             server,
             folder,
         }
@@ -48,10 +48,10 @@ impl Site {
 }
 
 /// Runs a test against real etcd, which shows that it is correct, and against Cairn.
-pub fn on_both(flags: &[&str], test: impl Fn(&Site)) {
+pub fn on_both_stores(flags: &[&str], test: impl Fn(&Fixture)) {
     for kind in [Kind::Etcd, Kind::Cairn] {
         println!("against {kind:?}");
-        test(&Site::start(kind, flags));
+        test(&Fixture::start(kind, flags));
     }
 }
 
@@ -93,8 +93,11 @@ impl Instance {
     /// Starts it again on the same port.
     pub fn restart(&mut self) {
         self.process.kill();
-        let environment = self.environment.iter();
-        let environment: Vec<_> = environment.map(|(name, value)| (*name, &**value)).collect();
+        let environment: Vec<_> = self
+            .environment
+            .iter()
+            .map(|(name, value)| (*name, &**value))
+            .collect();
         self.process = Process::cairn(&self.log, &self.arguments, &environment);
         self.process.wait_for(READY);
     }
@@ -172,8 +175,8 @@ impl Client {
         receive(self.send_to(path, &lines.join("\r\n"), message).unwrap()).unwrap()
     }
 
-    /// Begins a call, whose result [`finish`] reads.
-    pub fn begin(&self, tool: &str, arguments: Value) -> TcpStream {
+    /// Begins a call, whose result [`finish_call`] reads.
+    pub fn begin_call(&self, tool: &str, arguments: Value) -> TcpStream {
         self.send(&tool_call(tool, arguments), &[]).unwrap()
     }
 
@@ -187,13 +190,13 @@ impl Client {
     /// The answer of a call that must succeed.
     #[track_caller]
     pub fn ok(&self, tool: &str, arguments: Value) -> Value {
-        finish(self.begin(tool, arguments)).unwrap()
+        finish_call(self.begin_call(tool, arguments)).unwrap()
     }
 
     /// The error of a call that must fail with this code.
     #[track_caller]
     pub fn fails(&self, code: &str, tool: &str, arguments: Value) -> Value {
-        let error = finish(self.begin(tool, arguments)).unwrap_err();
+        let error = finish_call(self.begin_call(tool, arguments)).unwrap_err();
         assert_eq!(error["error"], code, "{error}");
         assert!(error["next"].is_string(), "{error}");
         error
@@ -247,7 +250,7 @@ fn receive(mut stream: TcpStream) -> io::Result<(u16, String)> {
 
 /// Waits for the result of a call.
 #[track_caller]
-pub fn finish(stream: TcpStream) -> Result<Value, Value> {
+pub fn finish_call(stream: TcpStream) -> Result<Value, Value> {
     let (status, body) = receive(stream).unwrap();
     assert_eq!(status, 200, "{body}");
     outcome(&serde_json::from_str(&body).unwrap())
@@ -257,8 +260,9 @@ pub fn finish(stream: TcpStream) -> Result<Value, Value> {
 #[track_caller]
 pub fn outcome(response: &Value) -> Result<Value, Value> {
     let result = &response["result"];
-    let text = result["content"][0]["text"].as_str();
-    let text = text.unwrap_or_else(|| panic!("no result of a tool: {response}"));
+    let text = result["content"][0]["text"]
+        .as_str()
+        .unwrap_or_else(|| panic!("no result of a tool: {response}"));
     let value: Value = serde_json::from_str(text).unwrap();
     if result["isError"] == true {
         return Err(value);
@@ -269,8 +273,12 @@ pub fn outcome(response: &Value) -> Result<Value, Value> {
 
 /// One field of each element of an array.
 pub fn column(array: &Value, field: &str) -> Value {
-    let elements = array.as_array().unwrap().iter();
-    elements.map(|element| element[field].clone()).collect()
+    array
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|element| element[field].clone())
+        .collect()
 }
 
 /// Polls until a condition holds.
@@ -278,7 +286,7 @@ pub fn column(array: &Value, field: &str) -> Value {
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
-        assert!(began.elapsed() < LIMIT, "timed out until {what}");
+        assert!(began.elapsed() < LIMIT, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

@@ -6,8 +6,8 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use e2e::{Authority, Etcdctl, Issue, Kind, Member, client::LIMIT, etcdctl::ok, replace, tool};
 use serde_json::{Value, json};
 
-use super::harness::{Instance, Site, headers_of, outcome, request, tool_call};
-use crate::clients::libraries::{run, secured};
+use super::harness::{Fixture, Instance, headers_of, outcome, request, tool_call};
+use crate::clients::libraries::{run, write_tls_files};
 
 pub fn basic(user: &str) -> String {
     format!("Authorization: Basic {}", BASE64_STANDARD.encode(user))
@@ -24,6 +24,7 @@ fn curl(folder: &Path, mcp: &Instance, request: &Value, flags: &[&str]) -> (u16,
         "--noproxy",
         "*",
     ]);
+
     command
         .args(["--write-out", "\n%{http_code}", "--cacert"])
         .arg(folder.join("ca.crt"));
@@ -34,6 +35,7 @@ fn curl(folder: &Path, mcp: &Instance, request: &Value, flags: &[&str]) -> (u16,
         .args(["--data-binary", &request.to_string()])
         .args(flags);
     command.arg(mcp.url().replace("http", "https"));
+
     let output = run(command, folder, LIMIT);
     let (body, status) = output.rsplit_once('\n').unwrap();
     (
@@ -43,48 +45,50 @@ fn curl(folder: &Path, mcp: &Instance, request: &Value, flags: &[&str]) -> (u16,
 }
 
 #[test]
-fn calls_run_with_the_permissions_of_their_etcd_user() {
+fn calls_use_permissions_of_etcd_user() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
-        let (bundle, flags) = secured(folder);
+        let (bundle, flags) = write_tls_files(folder);
         let member = Member::new(kind, "m").with_tls(flags.clone());
         let mut server = member.launch(folder, &[&member], "new");
         server.wait_ready();
         let etcdctl = Etcdctl::new(&tool("etcdctl"), server.url()).with_ca(&bundle);
-        let administer = |line: &str| ok(etcdctl.run(&line.split(' ').collect::<Vec<_>>()));
+        let run_etcdctl = |line: &str| ok(etcdctl.run(&line.split(' ').collect::<Vec<_>>()));
+
         for (user, permission) in [
             ("root", "readwrite"),
             ("writer", "readwrite"),
             ("reader", "read"),
         ] {
-            administer(&format!("user add {user}:pw"));
-            administer(&format!("role add {user}"));
-            administer(&format!(
+            run_etcdctl(&format!("user add {user}:pw"));
+            run_etcdctl(&format!("role add {user}"));
+            run_etcdctl(&format!(
                 "role grant-permission {user} {permission} mcp/ --prefix"
             ));
-            administer(&format!("user grant-role {user} {user}"));
+            run_etcdctl(&format!("user grant-role {user} {user}"));
         }
+
         let cacert = format!("--cacert={}", bundle.display());
-        let own = Instance::start(folder, server.url(), &[&cacert, "--user=writer:pw"]);
-        own.create("before", "authentication is enabled");
-        administer("auth enable");
+        let as_writer = Instance::start(folder, server.url(), &[&cacert, "--user=writer:pw"]);
+        as_writer.create("before", "authentication is enabled");
+        run_etcdctl("auth enable");
 
         // The instance's own user, also after its token has become invalid.
-        let claim = own.ok(
+        let claim = as_writer.ok(
             "claim",
             json!({"name": "n", "holder": "a", "ttl_seconds": 600}),
         );
-        let change = [
+        let change_password = [
             "--user=root:pw",
             "user",
             "passwd",
             "writer",
             "--interactive=false",
         ];
-        ok(etcdctl.run_with(&change, "pw\n"));
-        own.ok("renew", json!({"handle": claim["handle"]}));
-        let changes = own.ok("wait", json!({"after_revision": 0}));
+        ok(etcdctl.run_with(&change_password, "pw\n"));
+        as_writer.ok("renew", json!({"handle": claim["handle"]}));
+        let changes = as_writer.ok("wait", json!({"after_revision": 0}));
         assert_eq!(changes["changes"][0]["key"], "before");
         let anonymous = Instance::start(folder, server.url(), &[&cacert]);
         anonymous.fails("unauthenticated", "read", json!({"key": "k"}));
@@ -107,12 +111,13 @@ fn calls_run_with_the_permissions_of_their_etcd_user() {
             curl(folder, &mcp, &list, &["--user", "writer:wrong"]).0,
             401
         );
+
         let call = |user: &str, tool: &str, arguments: Value| {
             outcome(&curl(folder, &mcp, &tool_call(tool, arguments), &["--user", user]).1)
         };
         let write =
             json!({"key": "k", "value": "v", "if_revision": 0, "idempotency_key": "the-same-key"});
-        let code = |called: Result<Value, Value>| called.unwrap_err()["error"].clone();
+        let code = |result: Result<Value, Value>| result.unwrap_err()["error"].clone();
         assert_eq!(
             code(call("reader:pw", "write", write.clone())),
             "permission_denied"
@@ -138,46 +143,44 @@ fn calls_run_with_the_permissions_of_their_etcd_user() {
 }
 
 #[test]
-fn a_store_without_authentication_accepts_no_password() {
-    let site = Site::start(Kind::Cairn, &["--require-user"]);
-    let (status, body) = site
+fn passwords_are_refused_without_store_authentication() {
+    let fixture = Fixture::start(Kind::Cairn, &["--require-user"]);
+    let (status, body) = fixture
         .mcp
         .post(&request("tools/list", json!({})), &[&basic("any:thing")]);
     assert_eq!(status, 401);
     let reason = "authentication is not enabled";
-    assert!(!body.contains(reason) && site.mcp.process.log().contains(reason));
+    assert!(!body.contains(reason) && fixture.mcp.process.log().contains(reason));
 }
 
 #[test]
-fn a_foreign_page_cannot_try_passwords() {
-    let site = Site::start(Kind::Cairn, &["--require-user"]);
+fn foreign_origin_is_refused_before_login() {
+    let fixture = Fixture::start(Kind::Cairn, &["--require-user"]);
     let list = request("tools/list", json!({}));
     for header in ["Host: other.test", "Origin: https://other.test"] {
-        assert_eq!(site.mcp.post(&list, &[header, &basic("a:guess")]).0, 403);
+        assert_eq!(fixture.mcp.post(&list, &[header, &basic("a:guess")]).0, 403);
     }
-    assert!(!site.mcp.process.log().contains("a login failed"));
+    assert!(!fixture.mcp.process.log().contains("a login failed"));
 }
 
 #[test]
-fn a_client_certificate_is_an_identity() {
-    let site = Site::start(Kind::Cairn, &[]);
-    let folder = site.folder.path();
+fn client_certificate_authenticates_caller() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
+    let folder = fixture.folder.path();
     let ca = Authority::new("ca");
     replace(&folder.join("ca.crt"), ca.pem().as_bytes());
-    let own = ca.issue(folder, "server", &Issue::default());
-    let mcp = site.add_instance(&[
-        &format!("--cert-file={}", own.certificate.display()),
-        &format!("--key-file={}", own.key.display()),
+    let server_files = ca.issue(folder, "server", &Issue::default());
+    let mcp = fixture.add_instance(&[
+        &format!("--cert-file={}", server_files.certificate.display()),
+        &format!("--key-file={}", server_files.key.display()),
         &format!("--trusted-ca-file={}", folder.join("ca.crt").display()),
     ]);
     let read = tool_call("read", json!({"key": "k"}));
     assert_eq!(curl(folder, &mcp, &read, &[]).0, 0);
     for (ca, status) in [(&Authority::new("other"), 0), (&ca, 200)] {
         let files = ca.issue(folder, "client", &Issue::default());
-        let (certificate, key) = (
-            files.certificate.to_str().unwrap(),
-            files.key.to_str().unwrap(),
-        );
+        let certificate = files.certificate.to_str().unwrap();
+        let key = files.key.to_str().unwrap();
         assert_eq!(
             curl(folder, &mcp, &read, &["--cert", certificate, "--key", key]).0,
             status
@@ -186,9 +189,9 @@ fn a_client_certificate_is_an_identity() {
 }
 
 #[test]
-fn the_server_uses_the_token_that_it_is_given() {
-    let site = Site::start(Kind::Cairn, &[]);
-    let etcdctl = Etcdctl::new(&tool("etcdctl"), site.server.url());
+fn auth_jwt_token_flag_authenticates_server() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
+    let etcdctl = Etcdctl::new(&tool("etcdctl"), fixture.server.url());
     for line in [
         "user add root:secret",
         "user grant-role root root",
@@ -204,12 +207,12 @@ fn the_server_uses_the_token_that_it_is_given() {
         "--data",
         r#"{"name":"root","password":"secret"}"#,
     ]);
-    login.arg(format!("{}/v3/auth/authenticate", site.server.url()));
-    let login: Value = serde_json::from_str(&run(login, site.folder.path(), LIMIT)).unwrap();
+    login.arg(format!("{}/v3/auth/authenticate", fixture.server.url()));
+    let login: Value = serde_json::from_str(&run(login, fixture.folder.path(), LIMIT)).unwrap();
 
     let token = format!("--auth-jwt-token={}", login["token"].as_str().unwrap());
-    site.add_instance(&[&token]).create("k", "v");
-    let refused = site.add_instance(&["--auth-jwt-token=wrong"]);
+    fixture.add_instance(&[&token]).create("k", "v");
+    let refused = fixture.add_instance(&["--auth-jwt-token=wrong"]);
     let error = refused.fails("unauthenticated", "read", json!({"key": "k"}));
     assert!(error.to_string().contains("--auth-jwt-token"), "{error}");
 }

@@ -6,7 +6,7 @@ use e2e::{Etcdctl, Kind, Process, Server, etcdctl::ok, process::page, replace, t
 use serde_json::{Value, json};
 
 use super::{
-    clients::{LIMIT, python},
+    clients::{TIMEOUT, python},
     harness::{Instance, outcome, request, tool_call, until},
     identity::basic,
 };
@@ -57,8 +57,9 @@ fn challenges(mcp: &Instance, headers: &[&str]) -> (u16, Vec<String>) {
 }
 
 #[test]
-fn the_official_client_discovers_the_issuer_and_logs_in() {
-    let (issuer, folder) = (Issuer::start(&["rsa"]), tempfile::tempdir().unwrap());
+fn official_client_discovers_issuer_and_logs_in() {
+    let issuer = Issuer::start(&["rsa"]);
+    let folder = tempfile::tempdir().unwrap();
     let store = Server::start(Kind::Etcd, folder.path(), &[]);
     let mcp = start(folder.path(), &store, &issuer, &[]);
     let mut client = python("oauth.py");
@@ -68,12 +69,13 @@ fn the_official_client_discovers_the_issuer_and_logs_in() {
         "app",
         "secret",
     ]);
-    assert_eq!(run(client, folder.path(), LIMIT), "the leader is app\n");
+    assert_eq!(run(client, folder.path(), TIMEOUT), "the leader is app\n");
 }
 
 #[test]
-fn only_a_token_for_this_server_and_of_an_allowed_user_is_admitted() {
-    let (issuer, folder) = (Issuer::start(&["ec"]), tempfile::tempdir().unwrap());
+fn token_needs_right_audience_and_allowed_user() {
+    let issuer = Issuer::start(&["ec"]);
+    let folder = tempfile::tempdir().unwrap();
     let store = Server::start(Kind::Cairn, folder.path(), &[]);
     let mcp = start(folder.path(), &store, &issuer, &[]);
     let url = mcp.url();
@@ -93,6 +95,7 @@ fn only_a_token_for_this_server_and_of_an_allowed_user_is_admitted() {
         assert_eq!(challenges(&mcp, headers), (401, vec![challenge.clone()]));
     }
     assert!(!mcp.process.log().contains("a login failed"));
+
     let good = issuer.token_for("app", &url, 3600);
     for (token, reason) in [
         (issuer.token_for("app", AUDIENCE, 3600), "audience"),
@@ -109,6 +112,7 @@ fn only_a_token_for_this_server_and_of_an_allowed_user_is_admitted() {
             reason
         );
     }
+
     let guest = bearer(&issuer.token_for("guest", &url, 3600));
     assert_eq!(challenges(&mcp, &[&guest]), (403, vec![]));
     assert!(mcp.process.log().contains("corp:guest"));
@@ -120,8 +124,9 @@ fn only_a_token_for_this_server_and_of_an_allowed_user_is_admitted() {
 }
 
 #[test]
-fn calls_of_a_token_run_as_the_servers_own_user() {
-    let (issuer, folder) = (Issuer::start(&["ec"]), tempfile::tempdir().unwrap());
+fn token_calls_run_as_server_user() {
+    let issuer = Issuer::start(&["ec"]);
+    let folder = tempfile::tempdir().unwrap();
     // A real etcd would refuse each call that had the token.
     let store = Server::start(Kind::Etcd, folder.path(), &["--bcrypt-cost=4"]);
     let etcdctl = Etcdctl::new(&tool("etcdctl"), store.url());
@@ -134,25 +139,27 @@ fn calls_of_a_token_run_as_the_servers_own_user() {
         &issuer,
         &["--user=root:pw", "--require-user"],
     );
+
     let write =
         json!({"key": "k", "value": "v", "if_revision": 0, "idempotency_key": "the-same-key"});
     let call = |header: &str| {
         let (_, body) = mcp.post(&tool_call("write", write.clone()), &[header]);
         outcome(&serde_json::from_str(&body).unwrap()).map_err(|error| error["error"].clone())
     };
-    let of = |client| bearer(&issuer.token_for(client, &mcp.url(), 3600));
-    let written = call(&of("app")).unwrap();
+    let bearer_for = |client| bearer(&issuer.token_for(client, &mcp.url(), 3600));
+    let written = call(&bearer_for("app")).unwrap();
     // An idempotency key belongs to the user, and outlasts its token.
-    assert_eq!(call(&of("app")), Ok(written));
-    assert_eq!(call(&of("admin")), Err(json!("conflict")));
+    assert_eq!(call(&bearer_for("app")), Ok(written));
+    assert_eq!(call(&bearer_for("admin")), Err(json!("conflict")));
     assert_eq!(call(&basic("ann:pw")), Err(json!("permission_denied")));
     let (status, offered) = challenges(&mcp, &[]);
     assert!(status == 401 && offered[0].starts_with("Bearer ") && offered[1].starts_with("Basic "));
 }
 
 #[test]
-fn scopes_are_advertised_and_the_user_of_a_change_is_recorded() {
-    let (issuer, folder) = (Issuer::start(&["ec"]), tempfile::tempdir().unwrap());
+fn scopes_are_advertised_and_changes_name_user() {
+    let issuer = Issuer::start(&["ec"]);
+    let folder = tempfile::tempdir().unwrap();
     let audit = folder.path().join("audit.log");
     let flag = format!("--cairn-audit-log={}", audit.display());
     let mut store = Server::start(Kind::Cairn, folder.path(), &[&flag]);
@@ -180,6 +187,7 @@ fn scopes_are_advertised_and_the_user_of_a_change_is_recorded() {
         (&record["onBehalfOf"], &record["revision"]),
         (&json!("corp:app"), &json!(2))
     );
+
     let log = mcp.process.log();
     let line = log
         .lines()
@@ -194,10 +202,8 @@ fn scopes_are_advertised_and_the_user_of_a_change_is_recorded() {
 #[test]
 fn incomplete_flags_are_refused() {
     let folder = tempfile::tempdir().unwrap();
-    let (file, url) = (
-        "--oidc-file=missing.yaml",
-        "--resource-url=https://mcp.test/mcp",
-    );
+    let file = "--oidc-file=missing.yaml";
+    let url = "--resource-url=https://mcp.test/mcp";
     for (flags, expected) in [
         (&[url][..], "also give --oidc-file"),
         (&["--oidc-file="], "also give --oidc-file"),

@@ -1,4 +1,4 @@
-//! A proxy in front of each member that records the calls of `cairn mcp`, for the crate `history`.
+//! A proxy in front of each member that records the calls of `cairn mcp`, for the crate `checker`.
 
 use std::{
     convert::Infallible,
@@ -29,10 +29,10 @@ use tonic::{
 use tower::ServiceExt;
 
 /// The bytes before a gRPC message.
-const PREFIX: usize = 5;
-const RECORDED: [&str; 4] = ["Range", "Txn", "LeaseGrant", "LeaseRevoke"];
+const GRPC_HEADER_BYTES: usize = 5;
+const RECORDED_METHODS: [&str; 4] = ["Range", "Txn", "LeaseGrant", "LeaseRevoke"];
 /// The key that marks the end of a history.
-const END: &str = "end";
+const END_KEY: &str = "end";
 
 /// The proxies. They stop when this is dropped.
 pub struct Recorder {
@@ -59,15 +59,18 @@ impl Recorder {
 
     /// Starts a proxy for the member at `url`, and returns its own URL.
     pub fn add(&self, member: u64, url: &str) -> String {
-        let (port, log) = (free_port(), Arc::clone(&self.log));
+        let port = free_port();
+        let log = Arc::clone(&self.log);
         let listener = self
             .runtime
             .block_on(TcpListener::bind(("127.0.0.1", port)));
-        let (listener, endpoint) = (listener.unwrap(), Endpoint::new(url.to_owned()).unwrap());
+        let listener = listener.unwrap();
+        let endpoint = Endpoint::new(url.to_owned()).unwrap();
         self.runtime.spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 stream.set_nodelay(true).unwrap();
-                let (channel, log) = (endpoint.connect_lazy(), Arc::clone(&log));
+                let channel = endpoint.connect_lazy();
+                let log = Arc::clone(&log);
                 let service = service_fn(move |request| {
                     let forwarded = forward(Arc::clone(&log), member, channel.clone(), request);
                     async { Ok::<_, Infallible>(forwarded.await.unwrap_or_else(Status::into_http)) }
@@ -95,11 +98,12 @@ impl Recorder {
 async fn events(url: &str) -> Vec<checker::Event> {
     let channel = e2e::client::channel(url);
     let end = PutRequest {
-        key: END.into(),
+        key: END_KEY.into(),
         ..PutRequest::default()
     };
     let mut kv = KvClient::new(channel.clone());
     eventually("a put", async || kv.put(end.clone()).await).await;
+
     let all = WatchCreateRequest {
         key: vec![0].into(),
         range_end: vec![0].into(),
@@ -110,14 +114,13 @@ async fn events(url: &str) -> Vec<checker::Event> {
     let requests =
         tokio_stream::once(WatchRequest { request_union }).chain(tokio_stream::pending());
     let mut watch = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
-    let (mut responses, mut events) = (
-        watch.watch(requests).await.unwrap().into_inner(),
-        Vec::new(),
-    );
+    let mut responses = watch.watch(requests).await.unwrap().into_inner();
+    let mut events = Vec::new();
+
     loop {
         for event in responses.message().await.unwrap().unwrap().events {
-            match wire::of_watched(event) {
-                event if event.kv.key == END => return events,
+            match wire::from_event(event) {
+                event if event.kv.key == END_KEY => return events,
                 event => events.push(event),
             }
         }
@@ -136,42 +139,55 @@ async fn forward(
     channel: Channel,
     request: http::Request<Incoming>,
 ) -> Result<http::Response<Body>, Status> {
-    fn lost(error: impl ToString) -> Status {
+    fn unavailable(error: impl ToString) -> Status {
         Status::unavailable(error.to_string())
     }
+
     let method = request.uri().path().rsplit('/').next().unwrap().to_owned();
-    if !RECORDED.contains(&&*method) {
-        return channel.oneshot(request.map(Body::new)).await.map_err(lost);
+    if !RECORDED_METHODS.contains(&&*method) {
+        return channel
+            .oneshot(request.map(Body::new))
+            .await
+            .map_err(unavailable);
     }
     let (head, body) = request.into_parts();
-    let body = body.collect().await.map_err(lost)?.to_bytes();
+    let body = body.collect().await.map_err(unavailable)?.to_bytes();
+
     // It is recorded first, because this future ends when the caller gives up.
-    let at = {
+    let index = {
         let mut operations = log.operations.lock();
-        let at = operations.len();
+        let index = operations.len();
         operations.push(Operation {
-            client: at as u64,
+            client: index as u64,
             member,
-            request: to_request(&method, body.slice(PREFIX..)),
+            request: to_request(&method, body.slice(GRPC_HEADER_BYTES..)),
             start: log.now(),
             end: None,
             outcome: Outcome::Unknown,
         });
-        at
+        index
     };
+
     let request = http::Request::from_parts(head, Body::new(Full::new(body)));
-    let (head, body) = channel.oneshot(request).await.map_err(lost)?.into_parts();
-    let body = body.collect().await.map_err(lost)?;
+    let (head, body) = channel
+        .oneshot(request)
+        .await
+        .map_err(unavailable)?
+        .into_parts();
+    let body = body.collect().await.map_err(unavailable)?;
     let trailers = body.trailers().cloned();
     let status = Status::from_header_map(trailers.as_ref().unwrap_or(&head.headers));
-    let (status, body) = (status.ok_or_else(|| lost("no status"))?, body.to_bytes());
+    let status = status.ok_or_else(|| unavailable("no status"))?;
+    let body = body.to_bytes();
+
     let outcome = match status.code() {
-        Code::Ok => Outcome::Done(to_response(&method, body.slice(PREFIX..))),
+        Code::Ok => Outcome::Done(to_response(&method, body.slice(GRPC_HEADER_BYTES..))),
         _ => load::refusal(&status),
     };
-    let operation = &mut log.operations.lock()[at];
+    let operation = &mut log.operations.lock()[index];
     operation.end = (outcome != Outcome::Unknown).then(|| log.now());
     operation.outcome = outcome;
+
     if status.code() != Code::Ok {
         return Err(status);
     }
@@ -181,8 +197,10 @@ async fn forward(
 
 fn to_request(method: &str, message: Bytes) -> Request {
     match method {
-        "Range" => wire::of_range_request(&RangeRequest::decode(message).unwrap()),
-        "Txn" => Request::Txn(wire::of_txn_request(&TxnRequest::decode(message).unwrap())),
+        "Range" => wire::from_range_request(&RangeRequest::decode(message).unwrap()),
+        "Txn" => Request::Txn(wire::from_txn_request(
+            &TxnRequest::decode(message).unwrap(),
+        )),
         "LeaseGrant" => {
             let LeaseGrantRequest { id, ttl } = LeaseGrantRequest::decode(message).unwrap();
             let ttl = Duration::from_secs(ttl as u64).as_nanos() as u64;
@@ -200,8 +218,8 @@ fn to_response(method: &str, message: Bytes) -> Response {
     Response {
         revision: header.unwrap().revision,
         kind: match method {
-            "Range" => wire::of_range(RangeResponse::decode(message).unwrap()),
-            "Txn" => wire::of_txn(TxnResponse::decode(message).unwrap()),
+            "Range" => wire::from_range(RangeResponse::decode(message).unwrap()),
+            "Txn" => wire::from_txn(TxnResponse::decode(message).unwrap()),
             _ => ResponseKind::Nothing,
         },
     }

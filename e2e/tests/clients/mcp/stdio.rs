@@ -9,22 +9,22 @@ use std::{
 use e2e::{Kind, client::LIMIT, process::signal, programs};
 use serde_json::{Value, json};
 
-use super::harness::{Site, on_both, outcome, tool_call, until};
+use super::harness::{Fixture, on_both_stores, outcome, tool_call, until};
 
 /// `cairn mcp` as the child of a client.
-struct Piped {
+struct StdioSession {
     child: Child,
     lines: Receiver<String>,
 }
 
-impl Piped {
-    fn start(site: &Site) -> Self {
-        Self::with_flags(site, &[])
+impl StdioSession {
+    fn start(fixture: &Fixture) -> Self {
+        Self::with_flags(fixture, &[])
     }
 
-    fn with_flags(site: &Site, flags: &[&str]) -> Self {
+    fn with_flags(fixture: &Fixture, flags: &[&str]) -> Self {
         let mut child = Command::new(programs().join("cairn"))
-            .args(["mcp", "--endpoints", site.server.url()])
+            .args(["mcp", "--endpoints", fixture.server.url()])
             .args(flags)
             .env_clear()
             .stdin(Stdio::piped())
@@ -55,7 +55,7 @@ impl Piped {
         message
     }
 
-    fn ask(&mut self, message: &Value) -> Value {
+    fn call(&mut self, message: &Value) -> Value {
         self.send(message);
         self.receive()
     }
@@ -68,7 +68,7 @@ impl Piped {
     }
 }
 
-impl Drop for Piped {
+impl Drop for StdioSession {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -76,24 +76,25 @@ impl Drop for Piped {
 }
 
 #[test]
-fn each_version_of_the_specification_can_claim_and_release() {
-    on_both(&[], |site| {
+fn every_protocol_version_claims_and_releases() {
+    on_both_stores(&[], |fixture| {
         let claim = json!({"name": "n", "holder": "a", "ttl_seconds": 600});
         for version in ["2024-11-05", "2025-03-26", "2025-06-18", "2025-11-25"] {
-            let mut old = Piped::start(site);
+            let mut old = StdioSession::start(fixture);
             let client = json!({"name": "e2e", "version": "1"});
             let params =
                 json!({"protocolVersion": version, "capabilities": {}, "clientInfo": client});
-            let opened = old
-                .ask(&json!({"jsonrpc": "2.0", "id": 0, "method": "initialize", "params": params}));
+            let opened = old.call(
+                &json!({"jsonrpc": "2.0", "id": 0, "method": "initialize", "params": params}),
+            );
             assert_eq!(opened["result"]["protocolVersion"], version);
             old.send(&json!({"jsonrpc": "2.0", "method": "notifications/initialized"}));
             let mut call = tool_call("claim", claim.clone());
             call["params"].as_object_mut().unwrap().remove("_meta");
-            let claimed = outcome(&old.ask(&call)).unwrap();
+            let claimed = outcome(&old.call(&call)).unwrap();
 
             // The newest version has no handshake. A call is answered even if the input ends behind it.
-            let mut new = Piped::start(site);
+            let mut new = StdioSession::start(fixture);
             new.send(&tool_call("release", json!({"handle": claimed["handle"]})));
             new.child.stdin = None;
             assert_eq!(outcome(&new.receive()).unwrap()["released"], true);
@@ -103,31 +104,31 @@ fn each_version_of_the_specification_can_claim_and_release() {
 }
 
 #[test]
-fn a_waiting_claim_ends_with_a_cancellation_a_signal_or_the_input() {
-    let site = Site::start(Kind::Cairn, &[]);
+fn waiting_claim_ends_on_cancel_signal_or_eof() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
     let claim = json!({"name": "n", "holder": "a", "ttl_seconds": 600, "wait_seconds": 300});
-    site.mcp.ok("claim", claim.clone());
-    let begin = || {
-        let mut piped = Piped::start(&site);
-        piped.send(&tool_call("claim", claim.clone()));
-        site.store.wait_for_watchers(1);
-        piped
+    fixture.mcp.ok("claim", claim.clone());
+    let begin_waiting_claim = || {
+        let mut session = StdioSession::start(&fixture);
+        session.send(&tool_call("claim", claim.clone()));
+        fixture.store.wait_for_watchers(1);
+        session
     };
-    let mut cancelled = begin();
+    let mut cancelled = begin_waiting_claim();
     cancelled.send(
         &json!({"jsonrpc": "2.0", "method": "notifications/cancelled", "params": {"requestId": 1}}),
     );
-    site.store.wait_for_watchers(0);
+    fixture.store.wait_for_watchers(0);
     let mut read = tool_call("read", json!({"key": "k"}));
     read["id"] = json!(2);
-    assert_eq!(cancelled.ask(&read)["id"], 2);
+    assert_eq!(cancelled.call(&read)["id"], 2);
 
-    let mut interrupted = begin();
+    let mut interrupted = begin_waiting_claim();
     signal(interrupted.child.id(), "INT");
     interrupted.assert_clean_exit();
-    site.store.wait_for_watchers(0);
+    fixture.store.wait_for_watchers(0);
 
-    let mut closed = begin();
+    let mut closed = begin_waiting_claim();
     closed.child.stdin = None;
     assert_eq!(
         outcome(&closed.receive()).unwrap_err()["error"],
@@ -135,23 +136,24 @@ fn a_waiting_claim_ends_with_a_cancellation_a_signal_or_the_input() {
     );
     closed.assert_clean_exit();
 
-    let mut unused = Piped::start(&site);
+    let mut unused = StdioSession::start(&fixture);
     unused.child.stdin = None;
     unused.assert_clean_exit();
 }
 
 #[test]
-fn two_agents_with_one_idempotency_key_do_not_share_a_claim() {
-    let site = Site::start(Kind::Cairn, &[]);
+fn agents_with_same_idempotency_key_get_separate_claims() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
     let claim = |name| {
         let arguments = json!({"name": name, "holder": "assistant", "ttl_seconds": 600, "idempotency_key": name});
         tool_call("claim", arguments)
     };
-    let in_new_process =
-        |flags: &[&str], call: &Value| outcome(&Piped::with_flags(&site, flags).ask(call));
-    let mut first = Piped::start(&site);
-    let claimed = outcome(&first.ask(&claim("first-job"))).unwrap();
-    assert_eq!(outcome(&first.ask(&claim("first-job"))), Ok(claimed));
+    let in_new_process = |flags: &[&str], call: &Value| {
+        outcome(&StdioSession::with_flags(&fixture, flags).call(call))
+    };
+    let mut first = StdioSession::start(&fixture);
+    let claimed = outcome(&first.call(&claim("first-job"))).unwrap();
+    assert_eq!(outcome(&first.call(&claim("first-job"))), Ok(claimed));
     let held = in_new_process(&[], &claim("first-job")).unwrap_err();
     assert!(
         held["error"] == "held" && held["next"].to_string().contains("--caller-id"),
@@ -159,10 +161,10 @@ fn two_agents_with_one_idempotency_key_do_not_share_a_claim() {
     );
 
     // A host that starts a process for each call.
-    let of = |id| in_new_process(&[id], &claim("second-job"));
-    let claimed = of("--caller-id=a").unwrap();
-    assert_eq!(of("--caller-id=a"), Ok(claimed));
-    assert_eq!(of("--caller-id=b").unwrap_err()["error"], "held");
+    let claim_as = |id| in_new_process(&[id], &claim("second-job"));
+    let claimed = claim_as("--caller-id=a").unwrap();
+    assert_eq!(claim_as("--caller-id=a"), Ok(claimed));
+    assert_eq!(claim_as("--caller-id=b").unwrap_err()["error"], "held");
     let write = json!({"key": "k", "value": "v", "if_revision": 0, "idempotency_key": "the-write"});
     let write = tool_call("write", write);
     let written = in_new_process(&[], &write).unwrap();
@@ -170,18 +172,18 @@ fn two_agents_with_one_idempotency_key_do_not_share_a_claim() {
 }
 
 #[test]
-fn a_line_that_is_too_long_or_not_json_does_not_end_the_session() {
-    let site = Site::start(Kind::Cairn, &[]);
-    let mut piped = Piped::start(&site);
+fn oversized_or_invalid_line_keeps_session_open() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
+    let mut session = StdioSession::start(&fixture);
     let mut read = tool_call("read", json!({"key": "k"}));
-    outcome(&piped.ask(&read)).unwrap();
-    piped.send(&tool_call("read", json!({"key": "k".repeat(512 << 10)})));
-    writeln!(piped.child.stdin.as_mut().unwrap(), "{{ no JSON").unwrap();
+    outcome(&session.call(&read)).unwrap();
+    session.send(&tool_call("read", json!({"key": "k".repeat(512 << 10)})));
+    writeln!(session.child.stdin.as_mut().unwrap(), "{{ no JSON").unwrap();
     read["id"] = json!(2);
-    let mut response = piped.ask(&read);
+    let mut response = session.call(&read);
     while response["id"] != 2 {
         assert!(response["error"].is_object(), "{response}");
-        response = piped.receive();
+        response = session.receive();
     }
     outcome(&response).unwrap();
 }

@@ -9,13 +9,13 @@ use tokio::{runtime::Runtime, time::timeout};
 
 use super::harness::until;
 
-pub struct Direct {
+pub struct StoreClient {
     client: Client,
     runtime: Runtime,
     port: u16,
 }
 
-impl Direct {
+impl StoreClient {
     pub fn new(url: &str) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -45,8 +45,10 @@ impl Direct {
     pub fn put(&self, keys: &[&str], value: &[u8], lease: i64) -> i64 {
         let put = |key: &&str| TxnOp::put(*key, value, Some(PutOptions::new().with_lease(lease)));
         let txn = Txn::new().and_then(keys.iter().map(put).collect::<Vec<_>>());
-        let response = self.run(async |mut client| client.txn(txn).await);
-        response.header().unwrap().revision()
+        self.run(async |mut client| client.txn(txn).await)
+            .header()
+            .unwrap()
+            .revision()
     }
 
     pub fn compact(&self, revision: i64) {
@@ -54,13 +56,16 @@ impl Direct {
     }
 
     pub fn grant(&self, ttl: i64) -> i64 {
-        let lease = self.run(async |mut client| client.lease_grant(ttl, None).await);
-        lease.id()
+        self.run(async |mut client| client.lease_grant(ttl, None).await)
+            .id()
     }
 
     pub fn leases(&self) -> Vec<i64> {
-        let response = self.run(async |mut client| client.leases().await);
-        response.leases().iter().map(|lease| lease.id()).collect()
+        self.run(async |mut client| client.leases().await)
+            .leases()
+            .iter()
+            .map(|lease| lease.id())
+            .collect()
     }
 
     /// All events below a prefix, from the first revision until now.
@@ -86,8 +91,11 @@ impl Direct {
     pub fn count_watchers(&self) -> usize {
         let (_, metrics) = page(self.port, "/metrics").unwrap();
         let mut lines = metrics.lines();
-        let count = lines.find_map(|line| line.strip_prefix("etcd_debugging_mvcc_watcher_total "));
-        count.unwrap().parse().unwrap()
+        lines
+            .find_map(|line| line.strip_prefix("etcd_debugging_mvcc_watcher_total "))
+            .unwrap()
+            .parse()
+            .unwrap()
     }
 
     /// Waits until the member has this many watchers, which shows that calls have begun or ended their wait.

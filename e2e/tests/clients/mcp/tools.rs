@@ -3,16 +3,17 @@
 use e2e::Kind;
 use serde_json::{Value, json};
 
-use super::harness::{Site, column, on_both, outcome, until};
+use super::harness::{Fixture, column, on_both_stores, outcome, until};
 
 fn handle_of(answer: &Value) -> Value {
     json!({"handle": answer["handle"]})
 }
 
 #[test]
-fn a_name_has_one_holder_on_all_instances() {
-    on_both(&[], |site| {
-        let (one, two) = (&site.mcp, site.add_instance(&[]));
+fn claim_has_one_holder_across_instances() {
+    on_both_stores(&[], |fixture| {
+        let one = &fixture.mcp;
+        let two = fixture.add_instance(&[]);
         let claim = |holder| json!({"name": "jobs/1", "holder": holder, "ttl_seconds": 600});
         let first = one.ok("claim", claim("a"));
         let held = two.fails("held", "claim", claim("b"));
@@ -51,14 +52,14 @@ fn a_name_has_one_holder_on_all_instances() {
         let third = two.ok("claim", claim("c"));
         assert!(third["token"].as_i64() > second["token"].as_i64());
         one.ok("release", handle_of(&third));
-        assert_eq!(site.store.leases(), [0; 0]);
+        assert_eq!(fixture.store.leases(), [0; 0]);
     });
 }
 
 #[test]
-fn a_write_needs_the_current_revision() {
-    on_both(&["--allow-delete"], |site| {
-        let mcp = &site.mcp;
+fn write_requires_current_revision() {
+    on_both_stores(&["--allow-delete"], |fixture| {
+        let mcp = &fixture.mcp;
         let read = || mcp.ok("read", json!({"key": "k"}));
         assert_eq!(
             (&read()["found"], &read()["revision"]),
@@ -73,7 +74,7 @@ fn a_write_needs_the_current_revision() {
             json!({"key": "k", "value": "/wAB", "encoding": "base64", "if_revision": first});
         let second = mcp.ok("write", binary.clone())["revision"].clone();
         mcp.fails("conflict", "write", binary);
-        assert_eq!(site.store.list("mcp/keys/k")[0].value(), [255, 0, 1]);
+        assert_eq!(fixture.store.list("mcp/keys/k")[0].value(), [255, 0, 1]);
         assert_eq!(
             (&read()["value"], &read()["encoding"]),
             (&json!("/wAB"), &json!("base64"))
@@ -89,19 +90,20 @@ fn a_write_needs_the_current_revision() {
 }
 
 #[test]
-fn all_pages_show_one_revision() {
-    on_both(&[], |site| {
-        let (one, two) = (&site.mcp, site.add_instance(&[]));
+fn list_pages_show_one_revision() {
+    on_both_stores(&[], |fixture| {
+        let one = &fixture.mcp;
+        let two = fixture.add_instance(&[]);
         let keys: Vec<String> = (100..200).map(|n| format!("mcp/keys/p/{n}")).collect();
         let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-        let revision = site.store.put(&keys, b"old", 0);
-        site.store.put(&["mcp/keys/q", "mcp/keys/p"], b"", 0);
+        let revision = fixture.store.put(&keys, b"old", 0);
+        fixture.store.put(&["mcp/keys/q", "mcp/keys/p"], b"", 0);
         let first = one.ok("list", json!({"prefix": "p/", "limit": 70}));
         assert_eq!(
             first["entries"][69],
             json!({"key": "p/169", "value": "old", "revision": revision})
         );
-        let later = site
+        let later = fixture
             .store
             .put(&["mcp/keys/p/199", "mcp/keys/p/200"], b"new", 0);
         let next = json!({"prefix": "p/", "limit": 30, "cursor": first["next_cursor"]});
@@ -109,36 +111,37 @@ fn all_pages_show_one_revision() {
         assert_eq!(column(&second["entries"], "value"), json!(vec!["old"; 30]));
         assert_eq!(second["store_revision"], first["store_revision"]);
         assert_eq!(second.get("next_cursor"), None);
-        site.store.compact(later);
+        fixture.store.compact(later);
         two.fails("resync", "list", next);
     });
 }
 
 #[test]
-fn answers_are_limited_in_size() {
-    on_both(&[], |site| {
+fn response_size_is_limited() {
+    on_both_stores(&[], |fixture| {
         for n in 0..5 {
-            site.mcp.create(&format!("a/{n}"), &"v".repeat(15 << 10));
+            fixture.mcp.create(&format!("a/{n}"), &"v".repeat(15 << 10));
         }
-        let first = site.mcp.ok("list", json!({"prefix": "a/"}));
+        let first = fixture.mcp.ok("list", json!({"prefix": "a/"}));
         assert_eq!(
             column(&first["entries"], "key"),
             json!(["a/0", "a/1", "a/2"])
         );
         let next = json!({"prefix": "a/", "cursor": first["next_cursor"]});
-        let second = site.mcp.ok("list", next);
+        let second = fixture.mcp.ok("list", next);
         assert_eq!(column(&second["entries"], "key"), json!(["a/3", "a/4"]));
 
-        site.mcp.create("largest", &"v".repeat(64 << 10));
-        let alone = site.mcp.ok("list", json!({"prefix": "largest"}));
+        fixture.mcp.create("largest", &"v".repeat(64 << 10));
+        let alone = fixture.mcp.ok("list", json!({"prefix": "largest"}));
         assert!(alone["entries"][0]["value"].is_string());
 
         // Together they exceed the limit for one response of the store.
         for n in 0..17 {
-            site.store
+            fixture
+                .store
                 .put(&[&format!("mcp/keys/b/{n}")], &vec![0; 1 << 20], 0);
         }
-        let large = site.mcp.ok("list", json!({"prefix": "b/"}));
+        let large = fixture.mcp.ok("list", json!({"prefix": "b/"}));
         assert_eq!(
             column(&large["entries"], "omitted_bytes"),
             json!(vec![1 << 20; 17])
@@ -147,9 +150,9 @@ fn answers_are_limited_in_size() {
 }
 
 #[test]
-fn instances_of_a_service_are_found_until_they_end() {
-    on_both(&[], |site| {
-        let mcp = &site.mcp;
+fn service_instances_are_found_until_released_or_expired() {
+    on_both_stores(&[], |fixture| {
+        let mcp = &fixture.mcp;
         let register = |service: &str, address: &str, version: &str, ttl: u32| {
             let metadata = json!({"version": version});
             let arguments = json!({"service": service, "address": address, "metadata": metadata, "ttl_seconds": ttl});
@@ -158,7 +161,7 @@ fn instances_of_a_service_are_found_until_they_end() {
         let find = |service| mcp.ok("find", json!({"service": service}))["instances"].clone();
         let old = register("db", "http://a/", "1", 600);
         let new = register("db", "http://a/", "2", 600);
-        assert_eq!(site.store.leases().len(), 1);
+        assert_eq!(fixture.store.leases().len(), 1);
         register("db2", "b", "1", 2);
         assert_eq!(
             find("db"),
@@ -178,9 +181,10 @@ fn instances_of_a_service_are_found_until_they_end() {
 }
 
 #[test]
-fn the_same_idempotency_key_gives_the_same_answer() {
-    on_both(&["--allow-delete"], |site| {
-        let (one, two) = (&site.mcp, site.add_instance(&["--allow-delete"]));
+fn same_idempotency_key_repeats_response() {
+    on_both_stores(&["--allow-delete"], |fixture| {
+        let one = &fixture.mcp;
+        let two = fixture.add_instance(&["--allow-delete"]);
         let twice = |tool: &str, mut arguments: Value| {
             arguments["idempotency_key"] = json!(format!("key-of-{tool}"));
             let answer = one.ok(tool, arguments.clone());
@@ -203,18 +207,18 @@ fn the_same_idempotency_key_gives_the_same_answer() {
         one.fails("idempotency_key_reused", "write", other);
         let other = json!({"name": "m", "holder": "a", "idempotency_key": "key-of-write"});
         one.fails("idempotency_key_reused", "claim", other);
-        let records = site.store.list("mcp/requests/");
+        let records = fixture.store.list("mcp/requests/");
         assert_eq!(records.len(), 4);
         assert!(records.iter().all(|record| record.lease() != 0));
         // One for the registration and its record, and one for the other records.
-        assert_eq!(site.store.leases().len(), 2);
+        assert_eq!(fixture.store.leases().len(), 2);
     });
 }
 
 #[test]
-fn a_repeated_call_returns_no_handle_that_has_ended() {
-    on_both(&[], |site| {
-        let mcp = &site.mcp;
+fn repeated_call_returns_no_stale_handle() {
+    on_both_stores(&[], |fixture| {
+        let mcp = &fixture.mcp;
         let claim =
             json!({"name": "n", "holder": "a", "ttl_seconds": 600, "idempotency_key": "the-claim"});
         let first = mcp.ok("claim", claim.clone());
@@ -228,14 +232,14 @@ fn a_repeated_call_returns_no_handle_that_has_ended() {
         assert!(third["token"].as_i64() > second["token"].as_i64());
 
         // Another client takes the name, and leaves the lease with the record.
-        site.store.put(&["mcp/claims/n"], b"c", 0);
+        fixture.store.put(&["mcp/claims/n"], b"c", 0);
         mcp.fails("lost", "claim", claim);
     });
 }
 
 #[test]
-fn calls_work_as_hosts_send_them() {
-    let site = Site::start(Kind::Cairn, &[]);
+fn lenient_paths_headers_and_arguments_are_accepted() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
     for (n, (path, accept)) in [
         ("/mcp", &["Accept: application/json"][..]),
         ("/mcp/", &["Accept: text/html, */*;q=0.8"]),
@@ -247,32 +251,36 @@ fn calls_work_as_hosts_send_them() {
         let arguments = json!({"name": n, "holder": "a", "ttl_seconds": "90", "wait_seconds": null, "toolCallId": "c"});
         let params = json!({"name": "claim", "arguments": arguments});
         let call = json!({"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": params});
-        let (_, body) = site.mcp.post_plain(path, accept, &call);
+        let (_, body) = fixture.mcp.post_plain(path, accept, &call);
         let claimed = outcome(&serde_json::from_str(&body).expect(&body)).unwrap();
         assert_eq!(claimed["ttl_seconds"], 90);
         assert_eq!(claimed["ignored_arguments"], json!(["toolCallId"]));
         assert_eq!(
-            site.mcp.post_plain(path, &["Accept: text/html"], &call).0,
+            fixture
+                .mcp
+                .post_plain(path, &["Accept: text/html"], &call)
+                .0,
             406
         );
     }
 }
 
 #[test]
-fn concurrent_calls_with_one_idempotency_key_get_one_claim() {
-    on_both(&[], |site| {
+fn concurrent_calls_with_one_key_get_one_claim() {
+    on_both_stores(&[], |fixture| {
         let arguments = json!({"name": "n", "holder": "a", "idempotency_key": "the-same-key"});
         let calls: Vec<_> = (0..8)
-            .map(|_| site.mcp.begin("claim", arguments.clone()))
+            .map(|_| fixture.mcp.begin_call("claim", arguments.clone()))
             .collect();
-        let answers: Vec<_> = calls.into_iter().map(super::harness::finish).collect();
+        let answers: Vec<_> = calls.into_iter().map(super::harness::finish_call).collect();
         assert!(
             answers
                 .iter()
                 .all(|answer| answer.is_ok() && *answer == answers[0]),
             "{answers:?}"
         );
-        site.mcp
+        fixture
+            .mcp
             .ok("renew", handle_of(answers[0].as_ref().unwrap()));
     });
 }

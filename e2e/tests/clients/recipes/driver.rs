@@ -26,7 +26,7 @@ use std::{
 use e2e::{process::signal, root, target_folder, tool};
 use parking_lot::Mutex;
 
-use crate::clients::libraries::{FETCH, JAVA, NODE, PYTHON, run};
+use crate::clients::libraries::{FETCH_TIMEOUT, JAVA, NODE, PYTHON, run};
 
 /// Names the server for the Rust driver.
 pub const URL_VARIABLE: &str = "CAIRN_RECIPES_URL";
@@ -58,7 +58,7 @@ static CLASS_PATH: LazyLock<String> = LazyLock::new(|| {
         .arg(&classes)
         .args(recipes.map(|file| file.unwrap().path()))
         .arg(source("drivers/Driver.java"));
-    run(compile, &classes, FETCH);
+    run(compile, &classes, FETCH_TIMEOUT);
     format!("{}:{}", classes.display(), packages.display())
 });
 
@@ -230,21 +230,22 @@ impl Actor<'_> {
 
     /// Sends an order and checks the response.
     #[track_caller]
-    pub fn ask(&self, order: &str, response: &str) {
+    pub fn send_expect(&self, order: &str, response: &str) {
         self.send(order);
         self.expect(response);
     }
 
     /// Waits until it holds its lock or is the leader. Returns the fencing token.
     #[track_caller]
-    pub fn held(&self) -> i64 {
+    pub fn wait_held(&self) -> i64 {
         token(&self.line()).expect(&self.label)
     }
 
     /// Lets a running follower continue until it sees this state. It then waits for `next`.
     #[track_caller]
-    pub fn sees(&self, state: &str) {
-        let (began, expected) = (Instant::now(), format!("sees [{state}]"));
+    pub fn wait_for_state(&self, state: &str) {
+        let began = Instant::now();
+        let expected = format!("sees [{state}]");
         loop {
             let line = self.line();
             if line == expected {
@@ -256,11 +257,11 @@ impl Actor<'_> {
         }
     }
 
-    /// Like [`Actor::sees`], for a follower that waits for `next`.
+    /// Like [`Actor::wait_for_state`], for a follower that waits for `next`.
     #[track_caller]
-    pub fn sees_next(&self, state: &str) {
+    pub fn wait_for_next_state(&self, state: &str) {
         self.send("next");
-        self.sees(state);
+        self.wait_for_state(state);
     }
 }
 

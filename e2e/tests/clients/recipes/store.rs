@@ -48,8 +48,10 @@ impl Store {
 
     /// Returns the revision of the write.
     pub fn put(&self, key: &str, value: &str) -> i64 {
-        let response = self.call(async |client| client.put(key, value, None).await);
-        response.header().unwrap().revision()
+        self.call(async |client| client.put(key, value, None).await)
+            .header()
+            .unwrap()
+            .revision()
     }
 
     /// The keys below a prefix, oldest first.
@@ -91,10 +93,8 @@ impl Store {
         let lease = self
             .call(async |client| client.lease_grant(ttl, None).await)
             .id();
-        let (key, options) = (
-            format!("timers/{lease}/"),
-            PutOptions::new().with_lease(lease),
-        );
+        let key = format!("timers/{lease}/");
+        let options = PutOptions::new().with_lease(lease);
         // The put fails if the lease has expired already.
         self.call(async |client| Ok(client.put(&*key, "", Some(options)).await.is_ok()));
         self.wait_for_keys(&key, 0);

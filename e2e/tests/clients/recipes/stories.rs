@@ -6,7 +6,7 @@ use e2e::process::wait_for_page;
 use etcd_client::{LockOptions, Txn, TxnOp};
 
 use super::{
-    LONG, Pair,
+    LONG_TTL, Pair,
     driver::Driver,
     store::{Store, wait_for},
 };
@@ -14,11 +14,11 @@ use super::{
 /// A follower opens one watch stream for each change, so it must also close them. No other follower may run.
 pub fn watches_are_closed(pair: Pair<'_>, url: &str) {
     let name = pair.name("streams");
-    let follower = pair.own.actor(format!("config {name}"));
-    follower.sees("");
+    let follower = pair.driver.actor(format!("config {name}"));
+    follower.wait_for_state("");
     for n in 0..3 {
         pair.store.put(&format!("config/{name}/n"), &n.to_string());
-        follower.sees_next(&format!("n={n}"));
+        follower.wait_for_next_state(&format!("n={n}"));
     }
     let port = url.rsplit(':').next().unwrap().parse().unwrap();
     wait_for_page(
@@ -30,14 +30,21 @@ pub fn watches_are_closed(pair: Pair<'_>, url: &str) {
 }
 
 /// Waiters get the lock in order. A waiter or holder whose lease is gone can write nothing.
-pub fn lock(pair @ Pair { store, own, rival }: Pair<'_>) {
+pub fn lock(
+    pair @ Pair {
+        store,
+        driver,
+        rival,
+    }: Pair<'_>,
+) {
     let name = pair.name("lock");
-    let (prefix, order) = (format!("locks/{name}/"), format!("lock {name} {LONG}"));
+    let prefix = format!("locks/{name}/");
+    let order = format!("lock {name} {LONG_TTL}");
     let revoke = |lease| store.call(async |client| client.lease_revoke(lease).await);
     let first = rival.actor(order.clone());
-    first.held();
+    first.wait_held();
     let [evicted, second, third] = [2, 3, 4].map(|count| {
-        let waiter = own.actor(order.clone());
+        let waiter = driver.actor(order.clone());
         store.wait_for_keys(&prefix, count);
         waiter
     });
@@ -49,58 +56,64 @@ pub fn lock(pair @ Pair { store, own, rival }: Pair<'_>) {
 
     revoke(keys[1].lease());
     evicted.expect("failed");
-    first.ask(&format!("write {name} first"), "written");
+    first.send_expect(&format!("write {name} first"), "written");
     assert_eq!((second.poll(), third.poll()), (None, None), "{name}");
-    first.ask("return", "ended");
-    assert_eq!(second.held(), keys[2].create_revision(), "{name}");
-    second.ask(&format!("write {name} second"), "written");
+    first.send_expect("return", "ended");
+    assert_eq!(second.wait_held(), keys[2].create_revision(), "{name}");
+    second.send_expect(&format!("write {name} second"), "written");
 
     revoke(keys[2].lease());
-    assert_eq!(third.held(), keys[3].create_revision(), "{name}");
-    second.ask(&format!("write {name} stale"), "refused");
-    second.ask("return", "ended");
+    assert_eq!(third.wait_held(), keys[3].create_revision(), "{name}");
+    second.send_expect(&format!("write {name} stale"), "refused");
+    second.send_expect("return", "ended");
     assert_eq!(store.get(&name), Some(("second".to_owned(), 2)));
-    third.ask(&format!("write {name} third"), "written");
-    third.ask("return", "ended");
+    third.send_expect(&format!("write {name} third"), "written");
+    third.send_expect("return", "ended");
     store.wait_for_keys(&prefix, 0);
 }
 
 /// Candidates take turns, and both a follower and etcd's election service name the leader.
-pub fn election(pair @ Pair { store, own, rival }: Pair<'_>) {
+pub fn election(
+    pair @ Pair {
+        store,
+        driver,
+        rival,
+    }: Pair<'_>,
+) {
     let name = pair.name("election");
-    let follower = own.actor(format!("leader {name}"));
-    follower.sees("");
-    let first = own.actor(format!("campaign {name} a {LONG}"));
-    let first_term = first.held();
-    let second = rival.actor(format!("campaign {name} b {LONG}"));
+    let follower = driver.actor(format!("leader {name}"));
+    follower.wait_for_state("");
+    let first = driver.actor(format!("campaign {name} a {LONG_TTL}"));
+    let first_term = first.wait_held();
+    let second = rival.actor(format!("campaign {name} b {LONG_TTL}"));
     store.wait_for_keys(&format!("elections/{name}/"), 2);
-    follower.sees_next("a");
+    follower.wait_for_next_state("a");
     let leader = store.call(async |client| client.leader(format!("elections/{name}")).await);
     assert_eq!(leader.kv().unwrap().value(), b"a");
 
     first.send("return");
-    let second_term = second.held();
-    follower.sees_next("b");
+    let second_term = second.wait_held();
+    follower.wait_for_next_state("b");
     store.wait_for_keys(&format!("elections/{name}/"), 2);
     second.send("return");
     assert!(
-        first_term < second_term && second_term < first.held(),
+        first_term < second_term && second_term < first.wait_held(),
         "{name}"
     );
-    follower.sees_next("a");
+    follower.wait_for_next_state("a");
 }
 
 /// Tasks run oldest first, an ID is accepted once, and a task that fails runs again.
-pub fn work_queue(pair @ Pair { store, own, .. }: Pair<'_>) {
+pub fn work_queue(pair @ Pair { store, driver, .. }: Pair<'_>) {
     let name = pair.name("queue");
-    let enqueue = |task: &str| own.actor(format!("enqueue {name} {task}"));
+    let enqueue = |task: &str| driver.actor(format!("enqueue {name} {task}"));
     enqueue("z one").expect("added");
     enqueue("z again").expect("known");
     enqueue("a two").expect("added");
-    let worker = own.actor(format!("work {name} {LONG}"));
+    let worker = driver.actor(format!("work {name} {LONG_TTL}"));
     worker.expect("got z one");
-    worker.ask("1", "got a two");
-    worker.ask("fail", "got a two");
+    worker.send_expect("1", "got a two");
+    worker.send_expect("fail", "got a two");
     worker.send("2");
     store.wait_for_keys(&format!("queues/{name}/"), 0);
     for (id, result) in [("z", "1"), ("a", "2")] {
@@ -113,20 +126,26 @@ pub fn work_queue(pair @ Pair { store, own, .. }: Pair<'_>) {
 }
 
 /// An update retries after a conflict. A follower catches up when the revision of its last read is compacted.
-pub fn config(pair @ Pair { store, own, rival }: Pair<'_>) {
+pub fn config(
+    pair @ Pair {
+        store,
+        driver,
+        rival,
+    }: Pair<'_>,
+) {
     let name = pair.name("config");
     let key = |setting: &str| format!("config/{name}/{setting}");
-    let follower = own.actor(format!("config {name}"));
-    follower.sees("");
-    let [slow, fast] = [own, rival].map(|driver| driver.actor(format!("update {name} a")));
+    let follower = driver.actor(format!("config {name}"));
+    follower.wait_for_state("");
+    let [slow, fast] = [driver, rival].map(|language| language.actor(format!("update {name} a")));
     slow.expect("read []");
     fast.expect("read []");
-    fast.ask("1", "ended");
-    slow.ask("overwritten", "read [1]");
+    fast.send_expect("1", "ended");
+    slow.send_expect("overwritten", "read [1]");
     store.put(&key("a"), "2");
-    slow.ask("overwritten", "read [2]");
-    slow.ask("3", "ended");
-    follower.sees_next("a=3");
+    slow.send_expect("overwritten", "read [2]");
+    slow.send_expect("3", "ended");
+    follower.wait_for_next_state("a=3");
 
     // The follower has read, and has not yet begun to watch.
     let rename = [
@@ -135,25 +154,31 @@ pub fn config(pair @ Pair { store, own, rival }: Pair<'_>) {
     ];
     store.call(async |client| client.txn(Txn::new().and_then(rename)).await);
     store.compact();
-    follower.ask("next", "sees [b=4]");
+    follower.send_expect("next", "sees [b=4]");
     follower.send("next");
     store.put(&key("c"), "5");
-    follower.sees("b=4,c=5");
+    follower.wait_for_state("b=4,c=5");
 }
 
 /// An address is listed once, and is removed when its instance stops, long before its lease would expire.
-pub fn registry(pair @ Pair { store, own, rival }: Pair<'_>) {
+pub fn registry(
+    pair @ Pair {
+        store,
+        driver,
+        rival,
+    }: Pair<'_>,
+) {
     let name = pair.name("registry");
-    let follower = own.actor(format!("discover {name}"));
-    follower.sees("");
-    let instances = [(own, "b:1"), (own, "b:1"), (rival, "a:1")]
-        .map(|(driver, address)| driver.actor(format!("register {name} {address} {LONG}")));
+    let follower = driver.actor(format!("discover {name}"));
+    follower.wait_for_state("");
+    let instances = [(driver, "b:1"), (driver, "b:1"), (rival, "a:1")]
+        .map(|(owner, address)| owner.actor(format!("register {name} {address} {LONG_TTL}")));
     store.wait_for_keys(&format!("services/{name}/"), 3);
-    follower.sees_next("a:1,b:1");
+    follower.wait_for_next_state("a:1,b:1");
     for instance in &instances[..2] {
-        instance.ask("stop", "ended");
+        instance.send_expect("stop", "ended");
     }
-    follower.sees_next("a:1");
+    follower.wait_for_next_state("a:1");
 }
 
 /// All languages and etcd's lock service increment one counter, without a transaction. The lock alone protects it.
@@ -169,27 +194,29 @@ pub fn all_share_a_lock(store: &Store, drivers: &[Driver]) {
         assert_eq!(sum, count.to_string(), "an increment is lost");
         format!("{token} {}", count + 1)
     };
+
     thread::scope(|scope| {
         for driver in drivers {
             scope.spawn(move || {
                 for _ in 0..ROUNDS {
-                    let holder = driver.actor(format!("lock shared {LONG}"));
-                    store.put("counter", &increment(holder.held()));
-                    holder.ask("return", "ended");
+                    let holder = driver.actor(format!("lock shared {LONG_TTL}"));
+                    store.put("counter", &increment(holder.wait_held()));
+                    holder.send_expect("return", "ended");
                 }
             });
         }
         for _ in 0..ROUNDS {
             let lease = store
-                .call(async |client| client.lease_grant(LONG, None).await)
+                .call(async |client| client.lease_grant(LONG_TTL, None).await)
                 .id();
             let options = LockOptions::new().with_lease(lease);
-            let held = store.call(async |client| client.lock("locks/shared", Some(options)).await);
-            let key = store.call(async |client| client.get(held.key(), None).await);
+            let lock = store.call(async |client| client.lock("locks/shared", Some(options)).await);
+            let key = store.call(async |client| client.get(lock.key(), None).await);
             store.put("counter", &increment(key.kvs()[0].create_revision()));
             store.call(async |client| client.lease_revoke(lease).await);
         }
     });
+
     let (last, _) = store.get("counter").unwrap();
     assert!(
         last.ends_with(&format!(" {}", (drivers.len() + 1) * ROUNDS)),
@@ -200,7 +227,7 @@ pub fn all_share_a_lock(store: &Store, drivers: &[Driver]) {
 /// Workers in all languages compete for the tasks. No lease is lost, so each task runs once.
 pub fn all_share_a_queue(store: &Store, drivers: &[Driver]) {
     const TASKS: usize = 20;
-    let start = |driver| Driver::actor(driver, format!("work shared {LONG}"));
+    let start = |driver| Driver::actor(driver, format!("work shared {LONG_TTL}"));
     let workers: Vec<_> = drivers.iter().map(start).collect();
     for (id, driver) in drivers.iter().cycle().take(TASKS).enumerate() {
         driver

@@ -13,10 +13,10 @@ use tonic::Status;
 
 const TTL: i64 = 600;
 /// IDs of the leases that are granted before and during the pause.
-const BEFORE: i64 = 1;
-const MEANWHILE: i64 = 2;
+const OLD_LEASE: i64 = 1;
+const NEW_LEASE: i64 = 2;
 /// How long the old leader drops peer messages after it resumes: long enough to send it requests.
-const DEAF: Duration = Duration::from_millis(300);
+const DROP_MESSAGES_FOR: Duration = Duration::from_millis(300);
 
 async fn grant(server: &Server, id: i64) {
     let mut client = LeaseClient::new(channel(server.url()));
@@ -25,47 +25,49 @@ async fn grant(server: &Server, id: i64) {
 }
 
 /// The granted TTL of a lease, or 0 if the lease is gone.
-async fn granted(url: &str, id: i64) -> Result<i64, Status> {
+async fn granted_ttl(url: &str, id: i64) -> Result<i64, Status> {
     let mut client = LeaseClient::new(channel(url));
     let request = LeaseTimeToLiveRequest { id, keys: false };
-    let answer = client.lease_time_to_live(request).await?;
-    Ok(answer.into_inner().granted_ttl)
+    let response = client.lease_time_to_live(request).await?;
+    Ok(response.into_inner().granted_ttl)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deposed_leader_returns_no_stale_leases() {
+async fn deposed_leader_returns_no_stale_leases() {
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name).with_failpoints(""));
     let mut servers = Server::found(folder.path(), &members);
-    let led = leader(servers[0].url()).await;
-    let mut at = 0;
-    while status(servers[at].url()).await.header.unwrap().member_id != led {
-        at += 1;
+    let old_leader_id = leader(servers[0].url()).await;
+    let mut index = 0;
+    while status(servers[index].url()).await.header.unwrap().member_id != old_leader_id {
+        index += 1;
     }
-    let mut old = servers.remove(at);
-    grant(&old, BEFORE).await;
+    let mut old_leader = servers.remove(index);
+    grant(&old_leader, OLD_LEASE).await;
 
-    old.failpoints().tell("raftDropHeartbeat", "return");
-    old.signal("STOP");
-    while [0, led].contains(&leader(servers[0].url()).await) {
+    old_leader
+        .failpoints()
+        .enable("raftDropHeartbeat", "return");
+    old_leader.signal("STOP");
+    while [0, old_leader_id].contains(&leader(servers[0].url()).await) {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    grant(&servers[0], MEANWHILE).await;
-    let revoke = LeaseRevokeRequest { id: BEFORE };
+    grant(&servers[0], NEW_LEASE).await;
+    let revoke = LeaseRevokeRequest { id: OLD_LEASE };
     let mut client = LeaseClient::new(channel(servers[0].url()));
     client.lease_revoke(revoke).await.unwrap();
-    old.signal("CONT");
+    old_leader.signal("CONT");
 
-    let url = old.url().to_owned();
+    let url = old_leader.url().to_owned();
     // The member may return an error, but never a wrong result.
     let results = tokio::join!(
-        eventually("renew", async || renew(channel(&url), BEFORE).await),
-        eventually("renew", async || renew(channel(&url), MEANWHILE).await),
-        eventually("time to live", async || granted(&url, BEFORE).await),
-        eventually("time to live", async || granted(&url, MEANWHILE).await),
+        eventually("renew", async || renew(channel(&url), OLD_LEASE).await),
+        eventually("renew", async || renew(channel(&url), NEW_LEASE).await),
+        eventually("time to live", async || granted_ttl(&url, OLD_LEASE).await),
+        eventually("time to live", async || granted_ttl(&url, NEW_LEASE).await),
         async {
-            tokio::time::sleep(DEAF).await;
-            old.failpoints().forget("raftDropHeartbeat");
+            tokio::time::sleep(DROP_MESSAGES_FOR).await;
+            old_leader.failpoints().disable("raftDropHeartbeat");
         }
     );
     assert_eq!(results, (0, TTL, 0, TTL, ()));

@@ -26,11 +26,11 @@ use tonic::Code;
 const KEYS: usize = 20;
 const READY: &str = "ready to serve client requests";
 /// How long a member may take to reach its failpoint.
-const LIMIT: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Failpoints on the path that bootstraps a cluster.
-const FOUNDING: &[&str] = &[
+const BOOTSTRAP: &[&str] = &[
     "walBeforeFill=panic",
     "walAfterFill=panic",
     "walBeforeHeadSync=panic",
@@ -103,7 +103,7 @@ const GUARD: &[&str] = &[
     "guardBeforeDirSync=3*off->panic",
 ];
 /// Failpoints on the path that forces a new cluster because the record says so.
-const ALONE: &[&str] = &[
+const FORCE_NEW_CLUSTER: &[&str] = &[
     "guardBeforeRename=panic",
     "guardBeforeDirSync=panic",
     "walBeforeSync=panic",
@@ -120,27 +120,27 @@ const COMPACTION: &[&str] = &[
     "compactAfterCommitBatch=1*off->panic",
 ];
 /// Failpoints at which `rounds` injects errors.
-const FAILING: &[&str] = &["raftDropHeartbeat", "snapDBDirSyncError"];
+const ERROR_INJECTION: &[&str] = &["raftDropHeartbeat", "snapDBDirSyncError"];
 
-fn named(terms: &str) -> &str {
+fn failpoint_name(terms: &str) -> &str {
     terms.split('=').next().unwrap()
 }
 
 /// Starts a member that crashes at a failpoint. Its next start has no failpoints.
-fn dies(folder: &Path, name: &str, terms: &str) -> Server {
+fn crash_at(folder: &Path, name: &str, terms: &str) -> Server {
     let member = Member::new(Kind::Cairn, name).with_failpoints(terms);
     let mut server = member.launch(folder, &[&member], "new");
     let began = Instant::now();
     while server.ended().is_none() {
         assert!(
-            began.elapsed() < LIMIT,
+            began.elapsed() < TIMEOUT,
             "{terms} does not end it:\n{}",
             server.log()
         );
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
     let log = server.log();
-    assert_eq!(died_at(&log), Some(named(terms)), "{terms}: {log}");
+    assert_eq!(died_at(&log), Some(failpoint_name(terms)), "{terms}: {log}");
     server.failpoints().at_start("");
     server
 }
@@ -148,12 +148,13 @@ fn dies(folder: &Path, name: &str, terms: &str) -> Server {
 async fn hash(server: &Server) -> (u32, i64) {
     let mut client = MaintenanceClient::new(channel(server.url()));
     let request = HashKvRequest { revision: 0 };
-    let hash = eventually("hash", async || client.hash_kv(request).await).await;
-    let hash = hash.into_inner();
+    let hash = eventually("hash", async || client.hash_kv(request).await)
+        .await
+        .into_inner();
     (hash.hash, hash.hash_revision)
 }
 
-async fn check(server: &Server) {
+async fn assert_keys_intact(server: &Server) {
     for key in 0..KEYS {
         let found = get(server.url(), &format!("k{key}"), false).await;
         assert_eq!(found, Some(format!("v{key}")));
@@ -161,11 +162,11 @@ async fn check(server: &Server) {
 }
 
 #[tokio::test]
-async fn a_founding_that_dies_at_any_step_is_done_again() {
+async fn bootstrap_recovers_from_crash_at_any_step() {
     let folder = tempfile::tempdir().unwrap();
-    for (number, terms) in FOUNDING.iter().enumerate() {
+    for (number, terms) in BOOTSTRAP.iter().enumerate() {
         let name = format!("m{number}");
-        let mut server = dies(folder.path(), &name, terms);
+        let mut server = crash_at(folder.path(), &name, terms);
         server.restart();
         put(server.url(), "k", terms).await;
         assert_eq!(get(server.url(), "k", false).await.as_deref(), Some(*terms));
@@ -173,7 +174,7 @@ async fn a_founding_that_dies_at_any_step_is_done_again() {
 }
 
 /// An etcd data directory, created by an export, and its hash.
-async fn of_etcd(folder: &Path) -> (std::path::PathBuf, (u32, i64)) {
+async fn create_etcd_data(folder: &Path) -> (std::path::PathBuf, (u32, i64)) {
     let member = Member::new(Kind::Cairn, "m");
     let mut server = member.launch(folder, &[&member], "new");
     server.wait_ready();
@@ -203,15 +204,15 @@ fn export(data: &Path, output: &Path, terms: &str) -> Output {
 }
 
 #[tokio::test]
-async fn a_takeover_that_dies_at_any_step_is_done_again() {
+async fn takeover_recovers_from_crash_at_any_step() {
     let folder = tempfile::tempdir().unwrap();
-    let (directory, expected) = of_etcd(folder.path()).await;
+    let (directory, expected) = create_etcd_data(folder.path()).await;
     for (number, terms) in TAKEOVER.iter().enumerate() {
         let name = format!("t{number}");
         copy(&directory, &folder.path().join(&name));
-        let mut server = dies(folder.path(), &name, terms);
+        let mut server = crash_at(folder.path(), &name, terms);
         server.restart();
-        check(&server).await;
+        assert_keys_intact(&server).await;
         assert_eq!(hash(&server).await, expected, "{terms}");
         let snap = folder.path().join(&name).join("member/snap");
         assert!(!snap.join("db").exists(), "{terms}");
@@ -220,40 +221,40 @@ async fn a_takeover_that_dies_at_any_step_is_done_again() {
 }
 
 #[tokio::test]
-async fn an_export_that_dies_at_any_step_leaves_all_or_nothing() {
+async fn export_is_atomic_under_crashes() {
     let folder = tempfile::tempdir().unwrap();
-    let (_, expected) = of_etcd(folder.path()).await;
+    let (_, expected) = create_etcd_data(folder.path()).await;
     let data = folder.path().join("m");
     for (number, terms) in EXPORT.iter().enumerate() {
         let name = format!("e{number}");
         let output = folder.path().join(&name);
-        let died = export(&data, &output, terms);
-        assert!(!died.status.success());
-        let log = String::from_utf8_lossy(&died.stderr).into_owned();
-        assert_eq!(died_at(&log), Some(named(terms)), "{log}");
+        let crashed = export(&data, &output, terms);
+        assert!(!crashed.status.success());
+        let log = String::from_utf8_lossy(&crashed.stderr).into_owned();
+        assert_eq!(died_at(&log), Some(failpoint_name(terms)), "{log}");
         if !output.exists() {
-            let again = export(&data, &output, "");
-            assert!(again.status.success(), "{terms}: {again:?}");
+            let retried = export(&data, &output, "");
+            assert!(retried.status.success(), "{terms}: {retried:?}");
         }
         let member = Member::new(Kind::Cairn, &name);
         let mut server = member.launch(folder.path(), &[&member], "new");
         server.wait_ready();
-        check(&server).await;
+        assert_keys_intact(&server).await;
         assert_eq!(hash(&server).await, expected, "{terms}");
     }
+
     // The source directory is unchanged.
-    let mut server = Member::new(Kind::Cairn, "m");
-    server = server.with_failpoints("");
-    let mut server = server.launch(folder.path(), &[&server], "new");
+    let member = Member::new(Kind::Cairn, "m").with_failpoints("");
+    let mut server = member.launch(folder.path(), &[&member], "new");
     server.wait_ready();
-    check(&server).await;
+    assert_keys_intact(&server).await;
 }
 
 #[tokio::test]
-async fn a_restore_that_dies_at_any_step_leaves_all_or_nothing() {
+async fn restore_is_atomic_under_crashes() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
-    let (_, expected) = of_etcd(folder).await;
+    let (_, expected) = create_etcd_data(folder).await;
     let exported = folder.join("of-etcd/member/snap/db");
     for (number, terms) in RESTORE.iter().enumerate() {
         let name = format!("r{number}");
@@ -275,30 +276,34 @@ async fn a_restore_that_dies_at_any_step_leaves_all_or_nothing() {
                 .output()
                 .unwrap()
         };
-        let died = restore(terms);
-        assert!(!died.status.success());
-        let output = String::from_utf8_lossy(&died.stderr).into_owned();
-        assert_eq!(died_at(&output), Some(named(terms)), "{output}");
+
+        let crashed = restore(terms);
+        assert!(!crashed.status.success());
+        let output = String::from_utf8_lossy(&crashed.stderr).into_owned();
+        assert_eq!(died_at(&output), Some(failpoint_name(terms)), "{output}");
         if !folder.join(&name).join("member").exists() {
-            let again = restore("");
-            assert!(again.status.success(), "{terms}: {again:?}");
+            let retried = restore("");
+            assert!(retried.status.success(), "{terms}: {retried:?}");
         }
+
         let flags = vec![format!("--wal-dir={}", log.display())];
         let member = member.clone().with_flags(flags);
         let mut server = member.launch(folder, &[&member], "new");
         server.wait_ready();
-        check(&server).await;
+        assert_keys_intact(&server).await;
         assert_eq!(hash(&server).await, expected, "{terms}");
     }
 }
 
 /// Runs a member under the bootstrap guard, as a pod would, with a record for this action. Also returns its client URL.
-fn guarded(folder: &Path, action: &str, terms: &str) -> (Process, String) {
+fn start_guarded(folder: &Path, action: &str, terms: &str) -> (Process, String) {
     let path = |name: &str| folder.join(name).display().to_string();
-    let (client, peer) = (free_port(), free_port());
+    let client = free_port();
+    let peer = free_port();
     for part in ["marks", "disk"] {
         fs::create_dir_all(folder.join(part)).unwrap();
     }
+
     let record = json!({
         "recordID": format!("r-{action}"),
         "clusterUID": "cluster",
@@ -309,6 +314,7 @@ fn guarded(folder: &Path, action: &str, terms: &str) -> (Process, String) {
         "token": "a-token",
     });
     fs::write(folder.join("record.json"), record.to_string()).unwrap();
+
     let arguments = [
         "--name=m".to_owned(),
         format!("--data-dir={}", path("disk/data")),
@@ -317,7 +323,8 @@ fn guarded(folder: &Path, action: &str, terms: &str) -> (Process, String) {
         format!("--listen-peer-urls=http://127.0.0.1:{peer}"),
         "--initial-advertise-peer-urls=http://127.0.0.1:1".to_owned(),
     ];
-    let (record, marks) = (path("record.json"), path("marks"));
+    let record = path("record.json");
+    let marks = path("marks");
     let env = [
         ("CAIRN_BOOTSTRAP_RECORD", record.as_str()),
         ("CAIRN_BOOTSTRAP_MARKS", marks.as_str()),
@@ -326,29 +333,29 @@ fn guarded(folder: &Path, action: &str, terms: &str) -> (Process, String) {
         ("GOFAIL_FAILPOINTS", terms),
     ];
     let log = folder.join("log");
-    let process = Process::of(Command::new(program()), &log, &arguments, &env);
+    let process = Process::spawn(Command::new(program()), &log, &arguments, &env);
     (process, format!("http://127.0.0.1:{client}"))
 }
 
 #[test]
-fn a_guarded_member_that_dies_at_any_step_begins_as_its_record_says() {
+fn guarded_bootstrap_recovers_from_crash_at_any_step() {
     for terms in GUARD {
         let folder = tempfile::tempdir().unwrap();
-        let (mut process, _) = guarded(folder.path(), "new", terms);
+        let (mut process, _) = start_guarded(folder.path(), "new", terms);
         process.wait_end();
         let log = process.log();
-        assert_eq!(died_at(&log), Some(named(terms)), "{terms}: {log}");
-        let (mut process, _) = guarded(folder.path(), "new", "");
+        assert_eq!(died_at(&log), Some(failpoint_name(terms)), "{terms}: {log}");
+        let (mut process, _) = start_guarded(folder.path(), "new", "");
         process.wait_for(READY);
         assert!(folder.path().join("marks/r-new").exists(), "{terms}");
     }
 }
 
 #[tokio::test]
-async fn a_member_that_dies_while_it_goes_on_alone_ends_what_it_began() {
-    for terms in ALONE {
+async fn forced_new_cluster_recovers_from_crash() {
+    for terms in FORCE_NEW_CLUSTER {
         let folder = tempfile::tempdir().unwrap();
-        let (mut process, url) = guarded(folder.path(), "new", "");
+        let (mut process, url) = start_guarded(folder.path(), "new", "");
         process.wait_for(READY);
         put(&url, "k", "v").await;
         // Add a voter that never starts, so that the quorum is lost.
@@ -360,11 +367,11 @@ async fn a_member_that_dies_while_it_goes_on_alone_ends_what_it_began() {
         eventually("add", async || client.member_add(request.clone()).await).await;
         process.kill();
 
-        let (mut process, _) = guarded(folder.path(), "force-new", terms);
+        let (mut process, _) = start_guarded(folder.path(), "force-new", terms);
         process.wait_end();
         let log = process.log();
-        assert_eq!(died_at(&log), Some(named(terms)), "{terms}: {log}");
-        let (mut process, url) = guarded(folder.path(), "force-new", "");
+        assert_eq!(died_at(&log), Some(failpoint_name(terms)), "{terms}: {log}");
+        let (mut process, url) = start_guarded(folder.path(), "force-new", "");
         process.wait_for(READY);
         let found = get(&url, "k", false).await;
         assert_eq!(found.as_deref(), Some("v"), "{terms}");
@@ -375,11 +382,11 @@ async fn a_member_that_dies_while_it_goes_on_alone_ends_what_it_began() {
 /// Puts 100 keys at once, `times` times.
 async fn put_many(url: &str, times: usize) -> i64 {
     let mut revision = 0;
-    for time in 0..times {
+    for round in 0..times {
         let put = |key: usize| RequestOp {
             request: Some(Request::RequestPut(PutRequest {
                 key: format!("k{key}").into(),
-                value: format!("{time}").into(),
+                value: format!("{round}").into(),
                 ..PutRequest::default()
             })),
         };
@@ -388,14 +395,14 @@ async fn put_many(url: &str, times: usize) -> i64 {
             ..TxnRequest::default()
         };
         let mut kv = KvClient::new(channel(url));
-        let done = eventually("txn", async || kv.txn(txn.clone()).await).await;
-        revision = done.into_inner().header.unwrap().revision;
+        let response = eventually("txn", async || kv.txn(txn.clone()).await).await;
+        revision = response.into_inner().header.unwrap().revision;
     }
     revision
 }
 
 #[tokio::test]
-async fn a_compaction_that_dies_between_two_pieces_goes_on() {
+async fn compaction_continues_after_crash_between_batches() {
     for terms in COMPACTION {
         let folder = tempfile::tempdir().unwrap();
         let member = Member::new(Kind::Cairn, "m").with_failpoints(terms);
@@ -403,17 +410,20 @@ async fn a_compaction_that_dies_between_two_pieces_goes_on() {
         server.wait_ready();
         let url = server.url().to_owned();
         let revision = put_many(&url, 50).await;
+
         let compact = CompactionRequest {
             revision: revision - 1,
             physical: true,
         };
-        let died = KvClient::new(channel(&url)).compact(compact).await;
-        assert!(died.is_err(), "{terms}: {died:?}");
-        assert_eq!(died_at(&server.log()), Some(named(terms)));
+        let crashed = KvClient::new(channel(&url)).compact(compact).await;
+        assert!(crashed.is_err(), "{terms}: {crashed:?}");
+        assert_eq!(died_at(&server.log()), Some(failpoint_name(terms)));
+
         server.failpoints().at_start("");
         server.kill();
         server.restart();
         let before = hash(&server).await;
+
         // The unacknowledged compaction may or may not be applied. The next one has a later revision.
         let compact = CompactionRequest {
             revision,
@@ -435,40 +445,44 @@ async fn a_compaction_that_dies_between_two_pieces_goes_on() {
 
 /// A failpoint that no test reaches proves nothing.
 #[test]
-fn every_point_has_a_test() {
+fn every_failpoint_has_test() {
     let folder = tempfile::tempdir().unwrap();
     let member = Member::new(Kind::Cairn, "m").with_failpoints("");
     let mut server = member.launch(folder.path(), &[&member], "new");
     server.wait_ready();
-    let there: BTreeSet<String> = server.failpoints().names().into_iter().collect();
+    let existing: BTreeSet<String> = server.failpoints().names().into_iter().collect();
     let lists = [
-        FOUNDING,
+        BOOTSTRAP,
         TAKEOVER,
-        crate::cluster::takeover::POINTS,
+        crate::cluster::takeover::FAILPOINTS,
         EXPORT,
         RESTORE,
         GUARD,
         COMPACTION,
-        FAILING,
+        ERROR_INJECTION,
     ];
-    let tried = lists.into_iter().flatten().map(|terms| named(terms));
-    let tried = tried.chain(crate::durability::crash::rounds::points());
-    let tried: BTreeSet<String> = tried.map(str::to_owned).collect();
-    assert_eq!(tried, there);
+    let tested: BTreeSet<String> = lists
+        .into_iter()
+        .flatten()
+        .map(|terms| failpoint_name(terms))
+        .chain(crate::durability::crash::rounds::points())
+        .map(str::to_owned)
+        .collect();
+    assert_eq!(tested, existing);
 }
 
 /// The protocol is gofail's, and the production server does not support it.
 #[test]
-fn failpoints_are_set_as_in_gofail() {
+fn failpoint_endpoint_follows_gofail() {
     let folder = tempfile::tempdir().unwrap();
     let member = Member::new(Kind::Cairn, "m").with_failpoints("afterCommit=print");
     let mut server = member.launch(folder.path(), &[&member], "new");
     server.wait_ready();
     let points = server.failpoints();
-    let output = |answer: Option<(u16, String)>| answer.unwrap();
     let names = points.names();
     assert!(names.is_sorted() && names.len() > 50, "{names:?}");
-    let text = |text: &str| text.to_owned();
+
+    // Method, failpoint, request body, and the expected status and response body.
     for (method, name, body, code, expected) in [
         ("GET", "afterCommit", "", 200, "print\n"),
         ("PUT", "walAfterCut", "9*off->panic", 204, ""),
@@ -513,17 +527,19 @@ fn failpoints_are_set_as_in_gofail() {
         ("GET", "walAfterSync", "", 200, "off\n"),
         ("POST", "walAfterCut", "", 405, "Method not allowed\n"),
     ] {
-        let answer = output(points.ask(method, name, body));
-        assert_eq!(answer, (code, text(expected)), "{method} {name}");
+        let response = points.request(method, name, body).unwrap();
+        assert_eq!(response, (code, expected.to_owned()), "{method} {name}");
     }
+
     // The response arrives although the failpoint kills the process at the next sync.
-    assert!(points.tell("walBeforeSync", "panic"));
+    assert!(points.enable("walBeforeSync", "panic"));
     server.kill();
 
     // The production server has no failpoint endpoint.
     let log = folder.path().join("shipped.log");
     let data = format!("--data-dir={}", folder.path().join("shipped").display());
-    let (client, peer) = (free_port(), free_port());
+    let client = free_port();
+    let peer = free_port();
     let arguments = [
         data,
         format!("--listen-client-urls=http://127.0.0.1:{client}"),
@@ -537,5 +553,5 @@ fn failpoints_are_set_as_in_gofail() {
     let env = [(http.0, http.1.as_str()), (terms.0, terms.1.as_str())];
     let mut process = Process::cairn(&log, &arguments, &env);
     process.wait_for(READY);
-    assert!(points.ask("GET", "", "").is_none());
+    assert!(points.request("GET", "", "").is_none());
 }

@@ -22,21 +22,21 @@ use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 /// Rounds in the gate.
 const ROUNDS: u64 = 16;
 /// With at least this many rounds, every failpoint must be reached.
-const ALL_POINTS: u64 = 300;
+const ROUNDS_TO_REACH_ALL: u64 = 300;
 /// Rounds for each cluster. Then its history is checked, and a new cluster is bootstrapped.
-const OF_A_CLUSTER: u64 = 20;
+const ROUNDS_PER_CLUSTER: u64 = 20;
 const MEMBERS: usize = 3;
 /// Load before a fault.
-const BEFORE: std::ops::Range<u64> = 150..600;
+const LOAD_BEFORE_FAULT_MS: std::ops::Range<u64> = 150..600;
 /// How long a member is paused: longer than the election timeout.
 const PAUSE: Duration = Duration::from_millis(1300);
 /// How long a member may take to reach a failpoint.
-const REACH: Duration = Duration::from_secs(4);
+const FAILPOINT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The size of a member's disk in bytes: many times what a cluster writes.
-const DISK: u64 = 1 << 30;
+const DISK_BYTES: u64 = 1 << 30;
 /// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Short segments, so that the log is cut and truncated and members catch up by snapshots. A short election timeout, so
 /// that an election does not take most of a round.
 const FLAGS: [&str; 4] = [
@@ -80,7 +80,7 @@ const UNDER_LOAD: &[&str] = &[
     "beforeSendWatchResponse",
 ];
 /// Failpoints that a member reaches when it installs a snapshot.
-const INSTALLING: &[&str] = &[
+const DURING_INSTALL: &[&str] = &[
     "raftBeforeSaveSnap",
     "raftAfterSaveSnap",
     "raftBeforeWALSaveSnaphot",
@@ -101,11 +101,11 @@ const INSTALLING: &[&str] = &[
     "engineBeforeRemove",
 ];
 /// The failpoint that the sender of a snapshot reaches.
-const SENDING: &str = "snapBeforeSendPiece";
+const SEND_FAILPOINT: &str = "snapBeforeSendPiece";
 /// The failpoint that injects a fatal error when a snapshot arrives.
-const FAILING: &str = "snapDBDirSyncError";
+const SYNC_ERROR_FAILPOINT: &str = "snapDBDirSyncError";
 /// Failpoints that every start reaches.
-const STARTING: &[&str] = &[
+const DURING_START: &[&str] = &[
     "bootAfterClaim",
     "walBeforeFill",
     "walAfterFill",
@@ -117,8 +117,12 @@ const STARTING: &[&str] = &[
 
 /// All of the failpoints above.
 pub fn points() -> impl Iterator<Item = &'static str> {
-    let all = UNDER_LOAD.iter().chain(INSTALLING).chain(STARTING);
-    all.chain([&SENDING]).copied()
+    UNDER_LOAD
+        .iter()
+        .chain(DURING_INSTALL)
+        .chain(DURING_START)
+        .chain([&SEND_FAILPOINT])
+        .copied()
 }
 
 /// The fault of a round.
@@ -134,21 +138,21 @@ enum Fault {
     PauseLeader,
     PauseFollower,
     /// SIGTERM of the leader.
-    EndLeader,
+    TerminateLeader,
     /// A leadership transfer.
     MoveLeader,
     /// The leader waits before each write of its log.
     SlowLeader,
     /// A follower drops the messages of the other members.
-    Deaf,
+    DropMessages,
     /// The leader or a follower crashes at a failpoint.
-    PointOfLeader,
-    PointOfFollower,
+    CrashLeader,
+    CrashFollower,
     /// A member crashes at a failpoint while it starts.
-    PointOfStart,
+    CrashAtStart,
     /// The receiver or the sender of a snapshot crashes at a failpoint.
-    PointOfInstall,
-    PointOfSend,
+    CrashAtInstall,
+    CrashAtSend,
     /// The directory of a received snapshot cannot be synced.
     FailedInstall,
     /// The first member's disk is full for a while.
@@ -163,40 +167,43 @@ const FAULTS: &[(Fault, u32)] = &[
     (Fault::KillAll, 4),
     (Fault::PauseLeader, 8),
     (Fault::PauseFollower, 2),
-    (Fault::EndLeader, 3),
+    (Fault::TerminateLeader, 3),
     (Fault::MoveLeader, 2),
     (Fault::SlowLeader, 3),
-    (Fault::Deaf, 3),
-    (Fault::PointOfLeader, 18),
-    (Fault::PointOfFollower, 16),
-    (Fault::PointOfStart, 5),
-    (Fault::PointOfInstall, 18),
-    (Fault::PointOfSend, 3),
+    (Fault::DropMessages, 3),
+    (Fault::CrashLeader, 18),
+    (Fault::CrashFollower, 16),
+    (Fault::CrashAtStart, 5),
+    (Fault::CrashAtInstall, 18),
+    (Fault::CrashAtSend, 3),
     (Fault::FailedInstall, 2),
     (Fault::FullDisk, 4),
 ];
 
 /// Counts of the injected faults and the reached failpoints.
 #[derive(Default)]
-struct Tally {
+struct Coverage {
     rounds: BTreeMap<Fault, u64>,
     /// How often each failpoint was set, and how often it crashed its member.
     points: BTreeMap<&'static str, (u64, u64)>,
 }
 
-impl Tally {
+impl Coverage {
     /// Picks one of the least reached failpoints, and among those the least tried.
-    fn next(&self, points: &[&'static str], rng: &mut StdRng) -> &'static str {
+    fn pick_failpoint(&self, points: &[&'static str], rng: &mut StdRng) -> &'static str {
         let rank = |point: &&'static str| {
             let (tried, reached) = self.points.get(point).copied().unwrap_or_default();
             (reached, tried)
         };
         let least = points.iter().map(rank).min();
-        let least: Vec<_> = points.iter().filter(|at| Some(rank(at)) == least).collect();
+        let least: Vec<_> = points
+            .iter()
+            .filter(|point| Some(rank(point)) == least)
+            .collect();
         least.choose(rng).unwrap()
     }
 
-    fn tried(&mut self, point: &'static str, reached: bool) {
+    fn record(&mut self, point: &'static str, reached: bool) {
         let (tried, hit) = self.points.entry(point).or_default();
         *tried += 1;
         *hit += u64::from(reached);
@@ -204,10 +211,10 @@ impl Tally {
 
     fn unreached(&self) -> Vec<&'static str> {
         let reached = |point: &&str| self.points.get(point).is_some_and(|(_, hit)| *hit > 0);
-        let mut left: Vec<_> = points().filter(|point| !reached(point)).collect();
-        left.sort_unstable();
-        left.dedup();
-        left
+        let mut unreached: Vec<_> = points().filter(|point| !reached(point)).collect();
+        unreached.sort_unstable();
+        unreached.dedup();
+        unreached
     }
 
     fn print(&self) {
@@ -231,9 +238,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn found() -> Self {
+    async fn bootstrap() -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let disk = Volume::new(DISK);
+        let disk = Volume::new(DISK_BYTES);
         let members = ["a", "b", "c"].map(|name| {
             Member::new(Kind::Cairn, name)
                 .with_flags(FLAGS.map(str::to_owned).to_vec())
@@ -260,39 +267,40 @@ impl Cluster {
         targets
     }
 
-    /// The leader, according to the serving member `ask`.
-    async fn leader(&self, ask: usize) -> usize {
-        let url = self.servers[ask].url();
+    /// The leader, according to the serving member `observer`.
+    async fn leader(&self, observer: usize) -> usize {
+        let url = self.servers[observer].url();
         let began = Instant::now();
         loop {
             let leader = status(url).await.leader;
-            if let Some(at) = self.ids.iter().position(|id| *id == leader) {
-                return at;
+            if let Some(member) = self.ids.iter().position(|id| *id == leader) {
+                return member;
             }
-            assert!(began.elapsed() < LIMIT, "no leader");
-            tokio::time::sleep(POLL).await;
+            assert!(began.elapsed() < TIMEOUT, "no leader");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Waits up to `limit` for this member to crash at a failpoint. Returns whether it did.
-    async fn dies(&mut self, at: usize, point: &str, limit: Duration) -> bool {
+    async fn wait_for_crash(&mut self, member: usize, point: &str, limit: Duration) -> bool {
         let began = Instant::now();
         while began.elapsed() < limit {
-            if self.servers[at].ended().is_some() {
-                let log = self.servers[at].log();
+            if self.servers[member].ended().is_some() {
+                let log = self.servers[member].log();
                 assert_eq!(died_at(&log), Some(point), "another end:\n{log}");
                 return true;
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         false
     }
 
     /// Restarts the members that have exited, until all serve. On a busy machine a member reaches the `expected` failpoint
     /// late, and takes a while to exit after it has logged its crash.
-    fn heal(&mut self, expected: Option<&str>) {
-        let (began, mut restarted) = (Instant::now(), [false; MEMBERS]);
-        let serves = |server: &mut Server| {
+    fn restart_exited(&mut self, expected: Option<&str>) {
+        let began = Instant::now();
+        let mut restarted = [false; MEMBERS];
+        let is_serving = |server: &mut Server| {
             server.ended().is_none() && server.is_ready() && died_at(&server.log()).is_none()
         };
         // The members that this round has ended, in whichever way.
@@ -301,29 +309,34 @@ impl Cluster {
             .iter_mut()
             .map(|server| server.ended().is_some())
             .collect();
-        while let Some(at) = self.servers.iter_mut().position(|server| !serves(server)) {
+
+        while let Some(member) = self
+            .servers
+            .iter_mut()
+            .position(|server| !is_serving(server))
+        {
             assert!(
-                began.elapsed() < LIMIT,
+                began.elapsed() < TIMEOUT,
                 "not ready:\n{}",
-                self.servers[at].log()
+                self.servers[member].log()
             );
-            for (at, server) in self.servers.iter_mut().enumerate() {
+            for (member, server) in self.servers.iter_mut().enumerate() {
                 if server.ended().is_none() {
                     continue;
                 }
                 let log = server.log();
                 let is_expected =
-                    died_at(&log).map_or(was_down[at], |point| Some(point) == expected);
-                assert!(is_expected && !restarted[at], "{log}");
-                restarted[at] = true;
+                    died_at(&log).map_or(was_down[member], |point| Some(point) == expected);
+                assert!(is_expected && !restarted[member], "{log}");
+                restarted[member] = true;
                 server.failpoints().at_start("");
                 server.relaunch();
             }
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    async fn agree(&self) {
+    async fn assert_hashes_agree(&self) {
         let mut kv = KvClient::new(channel(self.servers[0].url()));
         let barrier = PutRequest {
             key: "k/1".into(),
@@ -337,19 +350,24 @@ impl Cluster {
             let mut client = MaintenanceClient::new(channel(server.url()));
             let request = HashKvRequest { revision };
             // A member may have to catch up first.
-            let hash = eventually("hash", async || client.hash_kv(request).await).await;
-            let hash = hash.into_inner();
+            let hash = eventually("hash", async || client.hash_kv(request).await)
+                .await
+                .into_inner();
             hashes.push((hash.hash, hash.hash_revision, hash.compact_revision));
         }
-        let same = hashes.iter().all(|hash| hash.0 == hashes[0].0);
-        assert!(same, "at {revision}: {hashes:x?}");
+        let are_equal = hashes.iter().all(|hash| hash.0 == hashes[0].0);
+        assert!(are_equal, "at {revision}: {hashes:x?}");
     }
 
-    async fn round(&mut self, fault: Fault, rng: &mut StdRng, tally: &mut Tally) {
-        tokio::time::sleep(Duration::from_millis(rng.random_range(BEFORE))).await;
+    async fn run_round(&mut self, fault: Fault, rng: &mut StdRng, coverage: &mut Coverage) {
+        tokio::time::sleep(Duration::from_millis(
+            rng.random_range(LOAD_BEFORE_FAULT_MS),
+        ))
+        .await;
         let leader = self.leader(0).await;
         let follower = (leader + rng.random_range(1..MEMBERS)) % MEMBERS;
         let third = MEMBERS - leader - follower;
+
         let mut point = None;
         match fault {
             Fault::KillLeader => self.servers[leader].kill(),
@@ -361,7 +379,7 @@ impl Cluster {
             Fault::KillAll => self.servers.iter_mut().for_each(Server::kill),
             Fault::PauseLeader => self.pause(leader, Some(follower)).await,
             Fault::PauseFollower => self.pause(follower, None).await,
-            Fault::EndLeader => {
+            Fault::TerminateLeader => {
                 let status = self.servers[leader].stop();
                 assert!(status.success(), "{}", self.servers[leader].log());
             }
@@ -374,57 +392,41 @@ impl Cluster {
                 let _ = client.move_leader(to).await;
             }
             Fault::SlowLeader => {
-                let slow = self.servers[leader].failpoints();
-                slow.tell("raftBeforeSave", "sleep(700)");
+                let failpoints = self.servers[leader].failpoints();
+                failpoints.enable("raftBeforeSave", "sleep(700)");
                 tokio::time::sleep(PAUSE).await;
-                self.servers[leader].failpoints().forget("raftBeforeSave");
+                self.servers[leader].failpoints().disable("raftBeforeSave");
             }
-            Fault::Deaf => {
-                let deaf = self.servers[follower].failpoints();
-                deaf.tell("raftDropHeartbeat", "return");
+            Fault::DropMessages => {
+                let failpoints = self.servers[follower].failpoints();
+                failpoints.enable("raftDropHeartbeat", "return");
                 tokio::time::sleep(PAUSE).await;
                 self.servers[follower]
                     .failpoints()
-                    .forget("raftDropHeartbeat");
+                    .disable("raftDropHeartbeat");
             }
-            Fault::PointOfLeader => point = Some(self.point(leader, rng, tally).await),
-            Fault::PointOfFollower => point = Some(self.point(follower, rng, tally).await),
-            Fault::PointOfStart => {
-                let name = tally.next(STARTING, rng);
+            Fault::CrashLeader => point = Some(self.crash_under_load(leader, rng, coverage).await),
+            Fault::CrashFollower => {
+                point = Some(self.crash_under_load(follower, rng, coverage).await)
+            }
+            Fault::CrashAtStart => {
+                let name = coverage.pick_failpoint(DURING_START, rng);
                 self.servers[follower].kill();
-                self.start_dying(follower, name, rng.random_range(0..3), tally)
+                self.start_crashing(follower, name, rng.random_range(0..3), coverage)
                     .await;
                 point = Some(name);
             }
-            Fault::PointOfInstall => {
-                let name = tally.next(INSTALLING, rng);
-                self.lag(follower, third).await;
-                self.start_dying(follower, name, 0, tally).await;
+            Fault::CrashAtInstall => {
+                let name = coverage.pick_failpoint(DURING_INSTALL, rng);
+                self.fall_behind(follower, third).await;
+                self.start_crashing(follower, name, 0, coverage).await;
                 point = Some(name);
             }
-            Fault::PointOfSend => {
-                self.lag(follower, third).await;
-                let leader = self.leader(third).await;
-                let terms = format!("{}*off->panic", rng.random_range(0..2));
-                self.servers[leader].failpoints().tell(SENDING, &terms);
-                self.servers[follower].relaunch();
-                let dies = self.dies(leader, SENDING, REACH).await;
-                tally.tried(SENDING, dies);
-                point = Some(SENDING);
+            Fault::CrashAtSend => {
+                self.crash_sender(follower, third, rng, coverage).await;
+                point = Some(SEND_FAILPOINT);
             }
-            Fault::FailedInstall => {
-                self.lag(follower, third).await;
-                let terms = format!("{FAILING}=return(\"no\")");
-                self.servers[follower].failpoints().at_start(&terms);
-                self.servers[follower].relaunch();
-                let began = Instant::now();
-                // It may have caught up from the log instead.
-                while self.servers[follower].ended().is_none() && began.elapsed() < REACH {
-                    tokio::time::sleep(POLL).await;
-                }
-                self.servers[follower].failpoints().at_start("");
-                self.servers[follower].failpoints().forget(FAILING);
-            }
+            Fault::FailedInstall => self.fail_install(follower, third).await,
             Fault::FullDisk => {
                 self.disk.fill(0);
                 tokio::time::sleep(PAUSE).await;
@@ -433,62 +435,114 @@ impl Cluster {
                 tokio::time::sleep(PAUSE).await;
             }
         }
-        self.heal(point);
+
+        self.restart_exited(point);
         for server in &mut self.servers {
             if let Some(point) = point {
-                server.failpoints().forget(point);
+                server.failpoints().disable(point);
             }
         }
         // The failpoint may have been reached just before it was cleared.
-        self.heal(point);
+        self.restart_exited(point);
+    }
+
+    /// Crashes the leader while it sends a snapshot to `follower`.
+    async fn crash_sender(
+        &mut self,
+        follower: usize,
+        third: usize,
+        rng: &mut StdRng,
+        coverage: &mut Coverage,
+    ) {
+        self.fall_behind(follower, third).await;
+        let leader = self.leader(third).await;
+        let terms = format!("{}*off->panic", rng.random_range(0..2));
+        self.servers[leader]
+            .failpoints()
+            .enable(SEND_FAILPOINT, &terms);
+        self.servers[follower].relaunch();
+        let has_crashed = self
+            .wait_for_crash(leader, SEND_FAILPOINT, FAILPOINT_TIMEOUT)
+            .await;
+        coverage.record(SEND_FAILPOINT, has_crashed);
+    }
+
+    /// Lets the directory sync fail when `follower` receives a snapshot.
+    async fn fail_install(&mut self, follower: usize, third: usize) {
+        self.fall_behind(follower, third).await;
+        let terms = format!("{SYNC_ERROR_FAILPOINT}=return(\"no\")");
+        self.servers[follower].failpoints().at_start(&terms);
+        self.servers[follower].relaunch();
+        let began = Instant::now();
+        // It may have caught up from the log instead.
+        while self.servers[follower].ended().is_none() && began.elapsed() < FAILPOINT_TIMEOUT {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.servers[follower].failpoints().at_start("");
+        self.servers[follower]
+            .failpoints()
+            .disable(SYNC_ERROR_FAILPOINT);
     }
 
     /// Pauses a member until another one is the leader, or for a fixed time.
-    async fn pause(&mut self, at: usize, other: Option<usize>) {
-        self.servers[at].signal("STOP");
+    async fn pause(&mut self, member: usize, other: Option<usize>) {
+        self.servers[member].signal("STOP");
         let began = Instant::now();
         while began.elapsed() < PAUSE {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         if let Some(other) = other {
             let began = Instant::now();
-            while self.leader(other).await == at && began.elapsed() < LIMIT {
-                tokio::time::sleep(POLL).await;
+            while self.leader(other).await == member && began.elapsed() < TIMEOUT {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
-        self.servers[at].signal("CONT");
+        self.servers[member].signal("CONT");
     }
 
     /// Sets a failpoint that crashes this member under load.
-    async fn point(&mut self, at: usize, rng: &mut StdRng, tally: &mut Tally) -> &'static str {
-        let name = tally.next(UNDER_LOAD, rng);
+    async fn crash_under_load(
+        &mut self,
+        member: usize,
+        rng: &mut StdRng,
+        coverage: &mut Coverage,
+    ) -> &'static str {
+        let name = coverage.pick_failpoint(UNDER_LOAD, rng);
         // Sometimes skip the first few hits.
         let terms = format!("{}*off->panic", rng.random_range(0..4));
-        self.servers[at].failpoints().tell(name, &terms);
-        let dies = self.dies(at, name, REACH).await;
-        tally.tried(name, dies);
+        self.servers[member].failpoints().enable(name, &terms);
+        let has_crashed = self.wait_for_crash(member, name, FAILPOINT_TIMEOUT).await;
+        coverage.record(name, has_crashed);
         name
     }
 
     /// Keeps a member down until the others have truncated the entries that it needs.
-    async fn lag(&mut self, at: usize, other: usize) {
-        self.servers[at].kill();
-        let shortened = |server: &Server| server.log().matches("compacted Raft logs").count();
-        let before = shortened(&self.servers[other]);
+    async fn fall_behind(&mut self, member: usize, other: usize) {
+        self.servers[member].kill();
+        let truncations = |server: &Server| server.log().matches("compacted Raft logs").count();
+        let before = truncations(&self.servers[other]);
         let began = Instant::now();
-        while shortened(&self.servers[other]) < before + 3 && began.elapsed() < 2 * REACH {
-            tokio::time::sleep(10 * POLL).await;
+        while truncations(&self.servers[other]) < before + 3
+            && began.elapsed() < 2 * FAILPOINT_TIMEOUT
+        {
+            tokio::time::sleep(10 * POLL_INTERVAL).await;
         }
     }
 
     /// Starts a member with a failpoint that crashes it.
-    async fn start_dying(&mut self, at: usize, name: &'static str, skip: u64, tally: &mut Tally) {
+    async fn start_crashing(
+        &mut self,
+        member: usize,
+        name: &'static str,
+        skip: u64,
+        coverage: &mut Coverage,
+    ) {
         let terms = format!("{name}={skip}*off->panic");
-        self.servers[at].failpoints().at_start(&terms);
-        self.servers[at].relaunch();
-        let dies = self.dies(at, name, REACH).await;
-        self.servers[at].failpoints().at_start("");
-        tally.tried(name, dies);
+        self.servers[member].failpoints().at_start(&terms);
+        self.servers[member].relaunch();
+        let has_crashed = self.wait_for_crash(member, name, FAILPOINT_TIMEOUT).await;
+        self.servers[member].failpoints().at_start("");
+        coverage.record(name, has_crashed);
     }
 }
 
@@ -502,29 +556,36 @@ fn options(seed: u64) -> Options {
     }
 }
 
-fn draw(rng: &mut StdRng) -> Fault {
-    let drawn = FAULTS.choose_weighted(rng, |(_, weight)| *weight);
-    drawn.unwrap().0
+fn draw_fault(rng: &mut StdRng) -> Fault {
+    FAULTS
+        .choose_weighted(rng, |(_, weight)| *weight)
+        .unwrap()
+        .0
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_keep_every_promise_through_rounds_of_faults() {
-    let (rounds, seed) = (setting("CAIRN_ROUNDS", ROUNDS), setting("CAIRN_SEED", 1));
+async fn cluster_stays_consistent_through_fault_rounds() {
+    let rounds = setting("CAIRN_ROUNDS", ROUNDS);
+    let seed = setting("CAIRN_SEED", 1);
     println!("CAIRN_ROUNDS={rounds} CAIRN_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut tally = Tally::default();
-    let (mut done, mut acknowledged, mut events) = (0, 0, 0);
+    let mut coverage = Coverage::default();
+
+    let mut done = 0;
+    let mut acknowledged = 0;
+    let mut events = 0;
     while done < rounds {
-        let mut cluster = Cluster::found().await;
+        let mut cluster = Cluster::bootstrap().await;
         let load = Load::start(cluster.targets(), options(rng.random())).await;
-        for _ in 0..OF_A_CLUSTER.min(rounds - done) {
-            let fault = draw(&mut rng);
+        for _ in 0..ROUNDS_PER_CLUSTER.min(rounds - done) {
+            let fault = draw_fault(&mut rng);
             let began = Instant::now();
-            cluster.round(fault, &mut rng, &mut tally).await;
-            *tally.rounds.entry(fault).or_default() += 1;
+            cluster.run_round(fault, &mut rng, &mut coverage).await;
+            *coverage.rounds.entry(fault).or_default() += 1;
             done += 1;
             println!("round {done}: {fault:?}, {:?}", began.elapsed());
         }
+
         let history = load.history().await;
         match checker::check(&history) {
             Ok(summary) => {
@@ -540,16 +601,17 @@ async fn three_members_keep_every_promise_through_rounds_of_faults() {
                 );
             }
         }
-        cluster.agree().await;
+        cluster.assert_hashes_agree().await;
     }
-    tally.print();
+
+    coverage.print();
     println!(
         "{done} rounds, {acknowledged} acknowledged writes, {events} events; none lost, none \
          invented, no stale read"
     );
-    let unreached = tally.unreached();
+    let unreached = coverage.unreached();
     assert!(
-        done < ALL_POINTS || unreached.is_empty(),
+        done < ROUNDS_TO_REACH_ALL || unreached.is_empty(),
         "never reached: {unreached:?}"
     );
 }

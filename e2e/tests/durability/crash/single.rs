@@ -24,31 +24,34 @@ const KEYS: u64 = 20;
 
 /// What a writer knows about one key: the last acknowledged value, and later values with an unknown outcome.
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct KeyState {
     acknowledged: u64,
     revision: i64,
     sent: u64,
 }
 
-type Book = Arc<Mutex<HashMap<String, Known>>>;
+type Ledger = Arc<Mutex<HashMap<String, KeyState>>>;
 
 async fn connect(url: &str) -> Channel {
-    let endpoint = Endpoint::from_shared(url.to_owned()).unwrap();
-    endpoint.connect().await.unwrap()
+    Endpoint::from_shared(url.to_owned())
+        .unwrap()
+        .connect()
+        .await
+        .unwrap()
 }
 
 /// Puts increasing numbers until the server is gone.
-async fn write(channel: Channel, writer: u64, seed: u64, book: Book) -> u64 {
+async fn write(channel: Channel, writer: u64, seed: u64, ledger: Ledger) -> u64 {
     let mut rng = StdRng::seed_from_u64(seed ^ writer << 32);
     let mut client = KvClient::new(channel);
     let mut acknowledged = 0;
     loop {
         let key = format!("w{writer}/{}", rng.random_range(0..KEYS));
         let value = {
-            let mut book = book.lock().unwrap();
-            let known = book.entry(key.clone()).or_default();
-            known.sent += 1;
-            known.sent
+            let mut ledger = ledger.lock().unwrap();
+            let state = ledger.entry(key.clone()).or_default();
+            state.sent += 1;
+            state.sent
         };
         let put = client.put(PutRequest {
             key: key.clone().into(),
@@ -60,15 +63,15 @@ async fn write(channel: Channel, writer: u64, seed: u64, book: Book) -> u64 {
         };
         acknowledged += 1;
         let revision = response.into_inner().header.unwrap().revision;
-        let mut book = book.lock().unwrap();
-        let known = book.get_mut(&key).unwrap();
-        known.acknowledged = value;
-        known.revision = revision;
+        let mut ledger = ledger.lock().unwrap();
+        let state = ledger.get_mut(&key).unwrap();
+        state.acknowledged = value;
+        state.revision = revision;
     }
 }
 
 /// Every key has its last acknowledged value, or one that was sent after it.
-async fn check(channel: Channel, book: &Book) {
+async fn check(channel: Channel, ledger: &Ledger) {
     let mut client = KvClient::new(channel);
     let all = client.range(RangeRequest {
         key: "w".into(),
@@ -87,37 +90,39 @@ async fn check(channel: Channel, book: &Book) {
             (key, (value, kv.mod_revision))
         })
         .collect();
-    let mut book = book.lock().unwrap();
-    for (key, known) in book.iter_mut() {
+
+    let mut ledger = ledger.lock().unwrap();
+    for (key, state) in ledger.iter_mut() {
         let (value, revision) = found.get(key).copied().unwrap_or_default();
         assert!(
-            value >= known.acknowledged && value <= known.sent,
-            "{key}: {value} is there, {known:?}"
+            value >= state.acknowledged && value <= state.sent,
+            "{key}: {value} is there, {state:?}"
         );
-        if value == known.acknowledged && value != 0 {
-            assert_eq!(revision, known.revision, "{key}");
+        if value == state.acknowledged && value != 0 {
+            assert_eq!(revision, state.revision, "{key}");
         }
         // The current value is committed, so it must survive from now on.
-        known.acknowledged = value;
-        known.revision = revision;
+        state.acknowledged = value;
+        state.revision = revision;
     }
     for key in found.keys() {
-        assert!(book.contains_key(key), "{key} was never written");
+        assert!(ledger.contains_key(key), "{key} was never written");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_acknowledged_is_lost_to_kills() {
+async fn kills_lose_no_acknowledged_write() {
     let folder = tempfile::tempdir().unwrap();
     let mut server = Server::start(Kind::Cairn, folder.path(), &[]);
-    let book = Book::default();
+    let ledger = Ledger::default();
     let mut acknowledged = 0;
     let mut leases = 0;
     for kill in 0..KILLS {
         let channel = connect(server.url()).await;
         let writers: Vec<_> = (0..WRITERS)
-            .map(|writer| tokio::spawn(write(channel.clone(), writer, kill, Arc::clone(&book))))
+            .map(|writer| tokio::spawn(write(channel.clone(), writer, kill, Arc::clone(&ledger))))
             .collect();
+
         let mut rng = StdRng::seed_from_u64(kill);
         let mut lease = LeaseClient::new(channel.clone());
         let grant = LeaseGrantRequest {
@@ -133,29 +138,35 @@ async fn nothing_acknowledged_is_lost_to_kills() {
                 key: "w".into(),
                 ..RangeRequest::default()
             };
-            let revision = kv.range(range).await.unwrap().into_inner().header.unwrap();
+            let header = kv.range(range).await.unwrap().into_inner().header.unwrap();
             let compact = CompactionRequest {
-                revision: revision.revision - 10,
+                revision: header.revision - 10,
                 physical: false,
             };
             kv.compact(compact).await.unwrap();
         }
+
         server.kill();
         for writer in writers {
             acknowledged += writer.await.unwrap();
         }
+
         server.restart();
         let channel = connect(server.url()).await;
-        check(channel.clone(), &book).await;
+        check(channel.clone(), &ledger).await;
         let mut lease = LeaseClient::new(channel);
         let found = lease.lease_leases(LeaseLeasesRequest {}).await.unwrap();
         assert_eq!(found.into_inner().leases.len(), leases);
     }
+
     // Replaying only the log must give the same state as the engine that survived all kills.
     let hash = |url: String| async move {
         let mut client = MaintenanceClient::new(connect(&url).await);
-        let hash = client.hash_kv(HashKvRequest { revision: 0 }).await.unwrap();
-        hash.into_inner()
+        client
+            .hash_kv(HashKvRequest { revision: 0 })
+            .await
+            .unwrap()
+            .into_inner()
     };
     let before = hash(server.url().to_owned()).await;
     assert_eq!(server.stop().code(), Some(0));

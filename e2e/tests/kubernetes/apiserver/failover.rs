@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, pin::pin};
 use anyhow::{Context, Result, bail, ensure};
 use e2e::{
     Kind, Member, Server,
-    client::{LIMIT, agree, status},
+    client::{LIMIT, status, wait_for_equal_hashes},
 };
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -15,17 +15,19 @@ use kube::{
 };
 use tokio::time::{Instant, sleep};
 
-use crate::kubernetes::apiserver::{NAMESPACE, STEP, api, fill, object};
+use crate::kubernetes::apiserver::{
+    NAMESPACE, POLL_INTERVAL, config_map, create_all, start_apiserver,
+};
 
 /// Objects that are created meanwhile.
 const OBJECTS: usize = 6000;
 /// The object counts at which the leader is killed and restarted.
 const KILL_AT: usize = OBJECTS / 4;
-const RETURN_AT: usize = OBJECTS / 2;
+const RESTART_AT: usize = OBJECTS / 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a minute and a half, with 20,000 objects: make full SHARD=kubernetes"]
-async fn a_member_that_dies_loses_nothing() {
+async fn leader_kill_loses_no_object() {
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
     let mut servers = Server::found(folder.path(), &members);
@@ -33,39 +35,51 @@ async fn a_member_that_dies_loses_nothing() {
     let urls = urls.each_ref().map(String::as_str);
     // Every read and every watch goes to the store.
     let flags = ["--watch-cache-sizes=configmaps#0"];
-    let (mut server, client) = api(&folder.path().join("api"), &urls, &flags)
+    let (mut server, client) = start_apiserver(&folder.path().join("api"), &urls, &flags)
         .await
         .unwrap();
     let objects: Api<ConfigMap> = Api::namespaced(client, NAMESPACE);
 
-    let begin = objects.list(&ListParams::default()).await.unwrap();
-    let begin = begin.metadata.resource_version.unwrap();
-    let watching = tokio::spawn(watch(objects.clone(), begin));
-    let names = (0..OBJECTS).map(|n| object(&format!("o-{n:05}"), "a", "v"));
-    let filling = {
-        let (objects, all) = (objects.clone(), names.collect());
-        tokio::spawn(async move { fill(&objects, all).await })
+    let start_version = objects
+        .list(&ListParams::default())
+        .await
+        .unwrap()
+        .metadata
+        .resource_version
+        .unwrap();
+    let watcher = tokio::spawn(watch(objects.clone(), start_version));
+    let names = (0..OBJECTS).map(|n| config_map(&format!("o-{n:05}"), "a", "v"));
+    let creator = {
+        let objects = objects.clone();
+        let all = names.collect();
+        tokio::spawn(async move { create_all(&objects, all).await })
     };
-    there(&objects, KILL_AT).await.unwrap();
-    let mut leads = None;
+
+    wait_for_objects(&objects, KILL_AT).await.unwrap();
+    let mut leader = None;
     for (n, url) in urls.iter().enumerate() {
         let status = status(url).await;
         if status.leader == status.header.unwrap().member_id {
-            leads = Some(n);
+            leader = Some(n);
         }
     }
-    let leads = leads.expect("there is a leader");
-    servers[leads].kill();
-    there(&objects, RETURN_AT).await.unwrap();
-    servers[leads].restart();
-    let failed = filling.await.unwrap().unwrap();
-    fill(&objects, vec![object("end", "a", "v")]).await.unwrap();
-    let (seen, watches) = watching.await.unwrap().unwrap();
+    let leader = leader.expect("there is a leader");
+    servers[leader].kill();
+    wait_for_objects(&objects, RESTART_AT).await.unwrap();
+    servers[leader].restart();
 
-    let listed = objects.list(&ListParams::default()).await.unwrap();
-    let listed: BTreeMap<_, _> = listed
+    let failed = creator.await.unwrap().unwrap();
+    create_all(&objects, vec![config_map("end", "a", "v")])
+        .await
+        .unwrap();
+    let (seen, watches) = watcher.await.unwrap().unwrap();
+
+    let listed: BTreeMap<_, _> = objects
+        .list(&ListParams::default())
+        .await
+        .unwrap()
         .iter()
-        .map(|one| (one.name_any(), one.resource_version().unwrap()))
+        .map(|item| (item.name_any(), item.resource_version().unwrap()))
         .collect();
     for n in 0..OBJECTS {
         let name = format!("o-{n:05}");
@@ -73,24 +87,24 @@ async fn a_member_that_dies_loses_nothing() {
     }
     for (name, version) in &listed {
         // Other objects are those that every new server has.
-        let ours = name.starts_with("o-") || name == "end";
+        let is_ours = name.starts_with("o-") || name == "end";
         assert!(
-            !ours || seen.get(name) == Some(version),
+            !is_ours || seen.get(name) == Some(version),
             "{name} was not watched"
         );
     }
-    agree(&urls).await;
+    wait_for_equal_hashes(&urls).await;
     assert!(server.is_running(), "{}", server.log());
     println!("{failed} of {OBJECTS} creates were tried again, {watches} watches were opened");
 }
 
 /// Waits until `count` objects exist. Retries failed reads.
-async fn there(objects: &Api<ConfigMap>, count: usize) -> Result<()> {
+async fn wait_for_objects(objects: &Api<ConfigMap>, count: usize) -> Result<()> {
     let name = format!("o-{count:05}");
     let began = Instant::now();
     while !matches!(objects.get_opt(&name).await, Ok(Some(_))) {
         ensure!(began.elapsed() < LIMIT * 2, "{name} does not come");
-        sleep(STEP).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -99,39 +113,39 @@ async fn there(objects: &Api<ConfigMap>, count: usize) -> Result<()> {
 /// the number of watches. Each object must be new and must be seen only once.
 async fn watch(
     objects: Api<ConfigMap>,
-    begin: String,
+    start_version: String,
 ) -> Result<(BTreeMap<String, String>, usize)> {
     let mut seen = BTreeMap::new();
-    let mut at = begin;
+    let mut last_version = start_version;
     for watches in 1.. {
-        let Ok(events) = objects.watch(&WatchParams::default(), &at).await else {
-            sleep(STEP).await;
+        let Ok(events) = objects.watch(&WatchParams::default(), &last_version).await else {
+            sleep(POLL_INTERVAL).await;
             continue;
         };
         let mut events = pin!(events);
         while let Some(Ok(event)) = events.next().await {
-            let one = match event {
-                WatchEvent::Added(one) => one,
+            let item = match event {
+                WatchEvent::Added(item) => item,
                 WatchEvent::Bookmark(mark) => {
-                    at = mark.metadata.resource_version;
+                    last_version = mark.metadata.resource_version;
                     continue;
                 }
                 // This is how a server without a leader ends its watches. A watch of a compacted revision could not be
                 // resumed.
                 WatchEvent::Error(status) if status.code == 500 => break,
-                WatchEvent::Error(status) => bail!("the watch at {at}: {status:?}"),
-                WatchEvent::Modified(one) | WatchEvent::Deleted(one) => {
-                    bail!("unexpected change of {}", one.name_any())
+                WatchEvent::Error(status) => bail!("the watch at {last_version}: {status:?}"),
+                WatchEvent::Modified(item) | WatchEvent::Deleted(item) => {
+                    bail!("unexpected change of {}", item.name_any())
                 }
             };
-            let version = one.resource_version().context("no version")?;
+            let version = item.resource_version().context("no version")?;
             ensure!(
-                version.parse::<u64>()? > at.parse()?,
-                "{} at {version} came after {at}",
-                one.name_any()
+                version.parse::<u64>()? > last_version.parse()?,
+                "{} at {version} came after {last_version}",
+                item.name_any()
             );
-            at.clone_from(&version);
-            let name = one.name_any();
+            last_version.clone_from(&version);
+            let name = item.name_any();
             ensure!(
                 seen.insert(name.clone(), version).is_none(),
                 "{name} was seen twice"

@@ -24,14 +24,16 @@ use kube::{
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::kubernetes::apiserver::{NAMESPACE, STEP, api, fill, object};
+use crate::kubernetes::apiserver::{
+    NAMESPACE, POLL_INTERVAL, config_map, create_all, start_apiserver,
+};
 
 /// The number of objects of one kind in a large cluster.
 const OBJECTS: usize = 20_000;
 /// The page size of Kubernetes' own clients.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 /// Objects that are created, changed and deleted while they are watched.
-const CHANGING: usize = 300;
+const CHANGED_OBJECTS: usize = 300;
 /// Events expire and history is compacted soon enough for a test. A paginated list must finish before its revision is
 /// compacted, also on a busy machine.
 const FLAGS: [&str; 2] = ["--event-ttl=5s", "--etcd-compaction-interval=15s"];
@@ -42,9 +44,9 @@ const END: &str = "end";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "three minutes, with 20,000 objects: make full SHARD=kubernetes"]
-async fn its_answers_are_those_on_etcd() {
-    let etcd = story(Kind::Etcd).await.unwrap();
-    let cairn = story(Kind::Cairn).await.unwrap();
+async fn apiserver_responds_as_on_etcd() {
+    let etcd = transcript_on(Kind::Etcd).await.unwrap();
+    let cairn = transcript_on(Kind::Cairn).await.unwrap();
     for (n, (etcd, cairn)) in etcd.iter().zip(&cairn).enumerate() {
         assert_eq!(etcd, cairn, "line {n}");
     }
@@ -56,7 +58,7 @@ async fn its_answers_are_those_on_etcd() {
 }
 
 /// The transcript of kube-apiserver on a store of this kind.
-async fn story(kind: Kind) -> Result<Vec<String>> {
+async fn transcript_on(kind: Kind) -> Result<Vec<String>> {
     let folder = tempfile::tempdir()?;
     let store = Server::start(kind, folder.path(), &[]);
     let mut lines = Vec::new();
@@ -68,12 +70,13 @@ async fn story(kind: Kind) -> Result<Vec<String>> {
             .into_iter()
             .chain((!cached).then_some(NO_CACHE))
             .collect();
-        let transcript = run_once(&folder, &store, &flags, run, cached).await;
-        let transcript = transcript.with_context(|| format!("{run} on {kind:?}"))?;
+        let transcript = run_once(&folder, &store, &flags, run, cached)
+            .await
+            .with_context(|| format!("{run} on {kind:?}"))?;
         lines.extend(transcript.into_iter().map(|line| format!("{run}: {line}")));
         println!("{kind:?}, {run}: {:.1} s", began.elapsed().as_secs_f32());
     }
-    lines.push(format!("calls: {:?}", calls(&store)?));
+    lines.push(format!("calls: {:?}", served_methods(&store)?));
     Ok(lines)
 }
 
@@ -84,26 +87,28 @@ async fn run_once(
     run: &str,
     cached: bool,
 ) -> Result<Vec<String>> {
-    let (mut server, client) = api(folder, &[store.url()], flags).await?;
+    let (mut server, client) = start_apiserver(folder, &[store.url()], flags).await?;
     let objects: Api<ConfigMap> = Api::namespaced(client.clone(), NAMESPACE);
     let mut lines = Vec::new();
     if !cached {
         let all = (0..OBJECTS).map(|n| {
             let label = if n % 3 == 0 { "a" } else { "b" };
-            object(&format!("o-{n:05}"), label, &format!("{n:0200}"))
+            config_map(&format!("o-{n:05}"), label, &format!("{n:0200}"))
         });
-        let failed = fill(&objects, all.collect()).await?;
+        let failed = create_all(&objects, all.collect()).await?;
         lines.push(format!("{failed} creates failed"));
     }
-    let first = lists(&objects, &mut lines).await?;
-    changes(&objects, run, &mut lines).await?;
-    errors(&objects, &mut lines).await?;
-    forgotten(&client, run, &mut lines).await?;
-    compacted(&objects, &first, &mut lines).await?;
+
+    let first = record_lists(&objects, &mut lines).await?;
+    record_watches(&objects, run, &mut lines).await?;
+    record_errors(&objects, &mut lines).await?;
+    record_event_expiry(&client, run, &mut lines).await?;
+    record_compaction(&objects, &first, &mut lines).await?;
     if !cached {
         // A cache may still have revisions that the store has compacted.
-        lines.push(watch_from_before(&objects, &first).await?);
+        lines.push(watch_compacted_version(&objects, &first).await?);
     }
+
     ensure!(server.is_running(), "it ended:\n{}", server.log());
     let log = server.log();
     // This message would mean that a watch was aborted.
@@ -112,7 +117,7 @@ async fn run_once(
 }
 
 /// The first page of a list: its continue token, and the version that all pages belong to.
-struct First {
+struct FirstPage {
     token: String,
     version: String,
 }
@@ -125,25 +130,25 @@ fn params() -> ListParams {
 fn summarize<'a>(objects: impl IntoIterator<Item = &'a ConfigMap>) -> String {
     let mut hasher = DefaultHasher::new();
     let mut count = 0;
-    for one in objects {
-        (one.name_any(), &one.data, &one.metadata.labels).hash(&mut hasher);
+    for item in objects {
+        (item.name_any(), &item.data, &item.metadata.labels).hash(&mut hasher);
         count += 1;
     }
     format!("{count} objects, hash {:x}", hasher.finish())
 }
 
-async fn lists(objects: &Api<ConfigMap>, lines: &mut Vec<String>) -> Result<First> {
-    let whole = objects.list(&params()).await?;
-    lines.push(format!("list: {}", summarize(&whole)));
-    let version = whole.metadata.resource_version.context("no version")?;
+async fn record_lists(objects: &Api<ConfigMap>, lines: &mut Vec<String>) -> Result<FirstPage> {
+    let full_list = objects.list(&params()).await?;
+    lines.push(format!("list: {}", summarize(&full_list)));
+    let version = full_list.metadata.resource_version.context("no version")?;
 
     let mut first = None;
     let mut pages: Vec<ConfigMap> = Vec::new();
     let mut token: Option<String> = None;
     loop {
-        let mut asked = params().limit(PAGE);
-        asked.continue_token.clone_from(&token);
-        let page = objects.list(&asked).await?;
+        let mut request = params().limit(PAGE_SIZE);
+        request.continue_token.clone_from(&token);
+        let page = objects.list(&request).await?;
         lines.push(format!(
             "page: {}, {:?} remain",
             summarize(&page),
@@ -162,73 +167,98 @@ async fn lists(objects: &Api<ConfigMap>, lines: &mut Vec<String>) -> Result<Firs
         pages.extend(page);
         let Some(token) = &token else { break };
         let token = token.clone();
-        let of = first.get_or_insert(First {
+        let first_page = first.get_or_insert(FirstPage {
             token,
             version: version.clone(),
         });
         ensure!(
-            of.version == version,
+            first_page.version == version,
             "a page of {version}, not {}",
-            of.version
+            first_page.version
         );
     }
     lines.push(format!("pages: {}", summarize(&pages)));
     let first = first.context("there was but one page")?;
 
     // Change the current state, so that it differs from the listed version.
-    fill(objects, vec![object("later", "a", "v")]).await?;
+    create_all(objects, vec![config_map("later", "a", "v")]).await?;
     let exactly = |version: &str| {
-        let mut asked = params();
-        asked.resource_version = Some(version.to_owned());
-        asked.version_match = Some(VersionMatch::Exact);
-        asked
+        let mut request = params();
+        request.resource_version = Some(version.to_owned());
+        request.version_match = Some(VersionMatch::Exact);
+        request
     };
-    let then = objects.list(&exactly(&version)).await?;
-    lines.push(format!("list of then: {}", summarize(&then)));
-    let of = then.metadata.resource_version.as_ref();
-    ensure!(of == Some(&version), "{of:?} is not {version}");
-    let then = objects.list(&exactly(&version).limit(PAGE)).await?;
-    lines.push(format!("page of then: {}", summarize(&then)));
+    let historical = objects.list(&exactly(&version)).await?;
+    lines.push(format!("list of then: {}", summarize(&historical)));
+    let listed_version = historical.metadata.resource_version.as_ref();
+    ensure!(
+        listed_version == Some(&version),
+        "{listed_version:?} is not {version}"
+    );
+    let historical = objects.list(&exactly(&version).limit(PAGE_SIZE)).await?;
+    lines.push(format!("page of then: {}", summarize(&historical)));
+
     let mut not_older = params();
     not_older.resource_version = Some(version.clone());
     not_older.version_match = Some(VersionMatch::NotOlderThan);
-    let now = objects.list(&not_older).await?;
-    let of: u64 = now
+    let current = objects.list(&not_older).await?;
+    let listed_version: u64 = current
         .metadata
         .resource_version
         .as_deref()
         .context("no version")?
         .parse()?;
-    ensure!(of >= version.parse()?, "{of} is older than {version}");
+    ensure!(
+        listed_version >= version.parse()?,
+        "{listed_version} is older than {version}"
+    );
+
     let any = ListParams {
         resource_version: Some("0".to_owned()),
         ..params()
     };
     let any = objects.list(&any).await?;
     ensure!(any.items.len() >= OBJECTS, "{}", any.items.len());
-    let chosen = objects.list(&params().labels("step=a")).await?;
-    lines.push(format!("chosen: {}", summarize(&chosen)));
-    let chosen = objects.list(&params().labels("step=a").limit(PAGE)).await?;
-    lines.push(format!("a page of chosen: {}", summarize(&chosen)));
-    let one = objects
+
+    let selected = objects.list(&params().labels("step=a")).await?;
+    lines.push(format!("chosen: {}", summarize(&selected)));
+    let selected = objects
+        .list(&params().labels("step=a").limit(PAGE_SIZE))
+        .await?;
+    lines.push(format!("a page of chosen: {}", summarize(&selected)));
+    let item = objects
         .list(&params().fields("metadata.name=o-00042"))
         .await?;
-    lines.push(format!("one: {}", summarize(&one)));
+    lines.push(format!("one: {}", summarize(&item)));
     objects.delete("later", &DeleteParams::default()).await?;
     Ok(first)
 }
 
 /// Creates, changes and deletes objects. One watch sees this live, one from history, and one only the objects with a
 /// label.
-async fn changes(objects: &Api<ConfigMap>, run: &str, lines: &mut Vec<String>) -> Result<()> {
-    let begin = objects.list(&params().limit(1)).await?;
-    let begin = begin.metadata.resource_version.context("no version")?;
-    let live = tokio::spawn(watched(objects.clone(), begin.clone(), None));
-    for n in 0..CHANGING {
+async fn record_watches(
+    objects: &Api<ConfigMap>,
+    run: &str,
+    lines: &mut Vec<String>,
+) -> Result<()> {
+    let start_version = objects
+        .list(&params().limit(1))
+        .await?
+        .metadata
+        .resource_version
+        .context("no version")?;
+    let live = tokio::spawn(watch_until_end(
+        objects.clone(),
+        start_version.clone(),
+        None,
+    ));
+    for n in 0..CHANGED_OBJECTS {
         let name = format!("{run}-{n:03}");
         let label = if n % 2 == 0 { "even" } else { "odd" };
         let create = PostParams::default();
-        objects.create(&create, &object(&name, label, "1")).await?;
+        objects
+            .create(&create, &config_map(&name, label, "1"))
+            .await?;
         let other = if n % 5 == 0 { "odd" } else { label };
         let patch = json!({"metadata": {"labels": {"step": other}}, "data": {"v": "2"}});
         let patch = Patch::Merge(patch);
@@ -239,19 +269,22 @@ async fn changes(objects: &Api<ConfigMap>, run: &str, lines: &mut Vec<String>) -
             objects.delete(&name, &DeleteParams::default()).await?;
         }
         if n % 6 == 0 {
-            objects.create(&create, &object(&name, label, "3")).await?;
+            objects
+                .create(&create, &config_map(&name, label, "3"))
+                .await?;
         }
     }
+
     let rest = params().labels("step=odd");
     objects
         .delete_collection(&DeleteParams::default(), &rest)
         .await?;
-    fill(objects, vec![object(END, "odd", "end")]).await?;
+    create_all(objects, vec![config_map(END, "odd", "end")]).await?;
 
     let live = live.await??;
-    let again = watched(objects.clone(), begin.clone(), None).await?;
+    let again = watch_until_end(objects.clone(), start_version.clone(), None).await?;
     ensure!(live == again, "history differs from what was seen live");
-    let odd = watched(objects.clone(), begin, Some("step=odd")).await?;
+    let odd = watch_until_end(objects.clone(), start_version, Some("step=odd")).await?;
     lines.extend(live.into_iter().map(|event| format!("watch: {event}")));
     lines.extend(odd.into_iter().map(|event| format!("watch odd: {event}")));
     let all = params().labels("step in (even, odd)");
@@ -262,16 +295,16 @@ async fn changes(objects: &Api<ConfigMap>, run: &str, lines: &mut Vec<String>) -
 }
 
 /// What a watch sees up to the object [`END`].
-async fn watched(
+async fn watch_until_end(
     objects: Api<ConfigMap>,
     from: String,
     labels: Option<&str>,
 ) -> Result<Vec<String>> {
-    let asked = WatchParams {
+    let request = WatchParams {
         label_selector: labels.map(str::to_owned),
         ..WatchParams::default()
     };
-    let events = objects.watch(&asked, &from).await?;
+    let events = objects.watch(&request, &from).await?;
     timeout(LIMIT, collect_until_end(events, &from)).await?
 }
 
@@ -280,23 +313,27 @@ async fn collect_until_end(
     from: &str,
 ) -> Result<Vec<String>> {
     let mut events = pin!(events);
-    let mut at: u64 = from.parse()?;
+    let mut last_version: u64 = from.parse()?;
     let mut seen = Vec::new();
     while let Some(event) = events.next().await {
-        let (what, one) = match event? {
-            WatchEvent::Added(one) => ("added", one),
-            WatchEvent::Modified(one) => ("modified", one),
-            WatchEvent::Deleted(one) => ("deleted", one),
+        let (what, item) = match event? {
+            WatchEvent::Added(item) => ("added", item),
+            WatchEvent::Modified(item) => ("modified", item),
+            WatchEvent::Deleted(item) => ("deleted", item),
             WatchEvent::Bookmark(_) => continue,
             WatchEvent::Error(status) => bail!("{status:?}"),
         };
-        let version = one.resource_version().context("no version")?.parse()?;
-        ensure!(version > at, "{} at {version} after {at}", one.name_any());
-        at = version;
-        let name = one.name_any();
+        let version = item.resource_version().context("no version")?.parse()?;
+        ensure!(
+            version > last_version,
+            "{} at {version} after {last_version}",
+            item.name_any()
+        );
+        last_version = version;
+        let name = item.name_any();
         seen.push(format!(
             "{what} {name} {:?} {:?}",
-            one.data, one.metadata.labels
+            item.data, item.metadata.labels
         ));
         if name == END && what == "added" {
             return Ok(seen);
@@ -306,13 +343,14 @@ async fn collect_until_end(
 }
 
 /// The class of an error, with the numbers taken out of its message.
-fn class<T>(result: kube::Result<T>) -> String {
+fn error_class<T>(result: kube::Result<T>) -> String {
     match result {
         Ok(_) => "no error".to_owned(),
         Err(kube::Error::Api(status)) => {
             let message = status.message.chars().filter(|c| !c.is_ascii_digit());
-            let causes = status.details.map(|details| details.causes);
-            let causes: Vec<_> = causes
+            let causes: Vec<_> = status
+                .details
+                .map(|details| details.causes)
                 .into_iter()
                 .flatten()
                 .map(|cause| cause.reason)
@@ -328,20 +366,23 @@ fn class<T>(result: kube::Result<T>) -> String {
     }
 }
 
-async fn errors(objects: &Api<ConfigMap>, lines: &mut Vec<String>) -> Result<()> {
-    let mut record = |what: &str, class: String| lines.push(format!("{what}: {class}"));
+async fn record_errors(objects: &Api<ConfigMap>, lines: &mut Vec<String>) -> Result<()> {
+    let mut record = |what: &str, error_class: String| lines.push(format!("{what}: {error_class}"));
     let create = PostParams::default();
-    let one = objects.create(&create, &object("one", "a", "1")).await?;
-    let again = objects.create(&create, &object("one", "a", "2")).await;
-    record("created twice", class(again));
-    let mut newer = one.clone();
+    let item = objects
+        .create(&create, &config_map("one", "a", "1"))
+        .await?;
+    let again = objects.create(&create, &config_map("one", "a", "2")).await;
+    record("created twice", error_class(again));
+    let mut newer = item.clone();
     newer.data = Some([("v".to_owned(), "2".to_owned())].into());
     objects.replace("one", &create, &newer).await?;
     let stale = objects.replace("one", &create, &newer).await;
-    record("replaced with an old version", class(stale));
-    record("read and not there", class(objects.get("none").await));
-    let gone = objects.delete("none", &DeleteParams::default()).await;
-    record("deleted and not there", class(gone));
+    record("replaced with an old version", error_class(stale));
+    record("read and not there", error_class(objects.get("none").await));
+    let missing = objects.delete("none", &DeleteParams::default()).await;
+    record("deleted and not there", error_class(missing));
+
     let other = DeleteParams {
         preconditions: Some(Preconditions {
             uid: Some("another".to_owned()),
@@ -351,35 +392,43 @@ async fn errors(objects: &Api<ConfigMap>, lines: &mut Vec<String>) -> Result<()>
     };
     let refused = objects.delete("one", &other).await.map(|_| ());
     // The message has the object's own UID.
-    let refused = class(refused).replace(&one.uid().context("no UID")?, "");
-    let refused = refused
+    let refused = error_class(refused)
+        .replace(&item.uid().context("no UID")?, "")
         .split("UID in")
         .next()
         .unwrap_or_default()
         .to_owned();
     record("deleted under another's UID", refused);
+
     let future = ListParams {
         resource_version: Some("999999999999".to_owned()),
         ..params()
     };
-    record("a list of the future", class(objects.list(&future).await));
+    record(
+        "a list of the future",
+        error_class(objects.list(&future).await),
+    );
     let mut exact = future;
     exact.version_match = Some(VersionMatch::Exact);
-    record("exactly of the future", class(objects.list(&exact).await));
-    let mut token = params().limit(PAGE);
+    record(
+        "exactly of the future",
+        error_class(objects.list(&exact).await),
+    );
+
+    let mut token = params().limit(PAGE_SIZE);
     token.continue_token = Some("nonsense".to_owned());
-    record("an invalid token", class(objects.list(&token).await));
-    let large = object("large", "a", &"x".repeat(1 << 21));
+    record("an invalid token", error_class(objects.list(&token).await));
+    let large = config_map("large", "a", &"x".repeat(1 << 21));
     record(
         "an object that is too large",
-        class(objects.create(&create, &large).await),
+        error_class(objects.create(&create, &large).await),
     );
     objects.delete("one", &DeleteParams::default()).await?;
     Ok(())
 }
 
 /// Events live as long as their lease.
-async fn forgotten(client: &Client, run: &str, lines: &mut Vec<String>) -> Result<()> {
+async fn record_event_expiry(client: &Client, run: &str, lines: &mut Vec<String>) -> Result<()> {
     let events: Api<Event> = Api::namespaced(client.clone(), NAMESPACE);
     let event = Event {
         metadata: ObjectMeta {
@@ -393,21 +442,26 @@ async fn forgotten(client: &Client, run: &str, lines: &mut Vec<String>) -> Resul
         first_timestamp: Some(Time(k8s_openapi::jiff::Timestamp::now())),
         ..Event::default()
     };
+
     events.create(&PostParams::default(), &event).await?;
     let name = event.name_any();
     let began = Instant::now();
     while events.get_opt(&name).await?.is_some() {
         ensure!(began.elapsed() < LIMIT, "{name} is not forgotten");
-        sleep(STEP).await;
+        sleep(POLL_INTERVAL).await;
     }
     lines.push("an event is forgotten".to_owned());
     Ok(())
 }
 
 /// kube-apiserver compacts. Requests that continue from an earlier revision fail as expired.
-async fn compacted(objects: &Api<ConfigMap>, first: &First, lines: &mut Vec<String>) -> Result<()> {
+async fn record_compaction(
+    objects: &Api<ConfigMap>,
+    first: &FirstPage,
+    lines: &mut Vec<String>,
+) -> Result<()> {
     let began = Instant::now();
-    let mut token = params().limit(PAGE);
+    let mut token = params().limit(PAGE_SIZE);
     token.continue_token = Some(first.token.clone());
     let expired = loop {
         match objects.list(&token).await {
@@ -415,36 +469,38 @@ async fn compacted(objects: &Api<ConfigMap>, first: &First, lines: &mut Vec<Stri
             Err(kube::Error::Api(status)) if status.code == 410 => break status,
             Err(other) => return Err(other).context("neither the page nor the end of it"),
         }
-        sleep(STEP).await;
+        sleep(POLL_INTERVAL).await;
     };
+
     lines.push(format!(
         "a token of before: {} {}",
         expired.reason, expired.message
     ));
     // The error contains a token to continue with.
     let rest = expired.metadata.and_then(|metadata| metadata.continue_);
-    let mut rest_of = params().limit(PAGE);
-    rest_of.continue_token = rest;
+    let mut next_page = params().limit(PAGE_SIZE);
+    next_page.continue_token = rest;
     lines.push(format!(
         "the rest: {}",
-        summarize(&objects.list(&rest_of).await?)
+        summarize(&objects.list(&next_page).await?)
     ));
-    let asked = ListParams {
+
+    let request = ListParams {
         resource_version: Some(first.version.clone()),
         version_match: Some(VersionMatch::Exact),
         ..params()
     };
     lines.push(format!(
         "a list of before: {}",
-        class(objects.list(&asked).await)
+        error_class(objects.list(&request).await)
     ));
     Ok(())
 }
 
-async fn watch_from_before(objects: &Api<ConfigMap>, first: &First) -> Result<String> {
+async fn watch_compacted_version(objects: &Api<ConfigMap>, first: &FirstPage) -> Result<String> {
     let watch = objects.watch(&WatchParams::default(), &first.version).await;
     let outcome = match watch {
-        Err(error) => class::<()>(Err(error)),
+        Err(error) => error_class::<()>(Err(error)),
         Ok(events) => match timeout(LIMIT, pin!(events).next()).await? {
             Some(Ok(WatchEvent::Error(status))) => format!("{} {}", status.code, status.reason),
             other => format!("{other:?}"),
@@ -454,7 +510,7 @@ async fn watch_from_before(objects: &Api<ConfigMap>, first: &First) -> Result<St
 }
 
 /// The methods that the store has served.
-fn calls(store: &Server) -> Result<BTreeSet<String>> {
+fn served_methods(store: &Server) -> Result<BTreeSet<String>> {
     let port = store.url().rsplit(':').next().context("no port")?.parse()?;
     let (_, metrics) = page(port, "/metrics").context("no metrics")?;
     let started = metrics.lines().filter_map(|line| {
@@ -472,12 +528,12 @@ fn calls(store: &Server) -> Result<BTreeSet<String>> {
             ))
         })?
     });
-    let calls: BTreeSet<String> = started.collect();
+    let methods: BTreeSet<String> = started.collect();
     for needed in ["Range", "RangeStream", "Txn", "Compact"] {
         ensure!(
-            calls.contains(&format!("etcdserverpb.KV/{needed}")),
-            "no {needed}: {calls:?}"
+            methods.contains(&format!("etcdserverpb.KV/{needed}")),
+            "no {needed}: {methods:?}"
         );
     }
-    Ok(calls)
+    Ok(methods)
 }

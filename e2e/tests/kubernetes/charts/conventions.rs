@@ -8,16 +8,16 @@ use super::{CLUSTER, OPERATOR, environment, notes, of_kind, only, pod, render, s
 const GLOBAL: &str = r#"--set-json=global={"imageRegistry":"mirror.example/","imagePullSecrets":["a",{"name":"b"}],"other":1}"#;
 
 #[test]
-fn global_values_reach_every_pod_and_own_ones_come_first() {
+fn global_values_apply_after_local_ones() {
     let secrets = json!([{"name": "b"}, {"name": "a"}]);
-    for (chart, own) in [
+    for (chart, local_values) in [
         (OPERATOR, "--set=imagePullSecrets[0].name=b"),
         (
             CLUSTER,
             "--set=test.imagePullSecrets[0].name=b,spec.image.pullSecrets[0].name=b",
         ),
     ] {
-        let objects = render(chart, &[GLOBAL, own]);
+        let objects = render(chart, &[GLOBAL, local_values]);
         assert_eq!(
             only(&objects, "EtcdCluster")["spec"]["image"]["pullSecrets"],
             secrets
@@ -37,7 +37,7 @@ fn global_values_reach_every_pod_and_own_ones_come_first() {
 }
 
 #[test]
-fn the_notes_name_each_image_without_a_registry() {
+fn notes_warn_of_images_without_registry() {
     let warnings = |more: &[&str]| notes(OPERATOR, more).matches("has no registry").count();
     assert_eq!(warnings(&[]), 2);
     assert_eq!(warnings(&["--set=image.registry=own.example"]), 1);
@@ -45,7 +45,7 @@ fn the_notes_name_each_image_without_a_registry() {
 }
 
 #[test]
-fn replica_count_takes_precedence_also_when_it_is_zero() {
+fn replica_count_overrides_replicas_even_if_zero() {
     for (count, budgets) in [(0, 0), (2, 1)] {
         let objects = render(
             OPERATOR,
@@ -57,7 +57,7 @@ fn replica_count_takes_precedence_also_when_it_is_zero() {
 }
 
 #[test]
-fn security_contexts_and_flags_are_added_to_the_defaults() {
+fn security_contexts_and_flags_extend_defaults() {
     let values = "--set=podSecurityContext.runAsUser=1000680000,securityContext.readOnlyRootFilesystem=false,extraArgs={--concurrency=1}";
     let objects = render(OPERATOR, &[values]);
     let pod = pod(only(&objects, "Deployment")).unwrap();
@@ -76,15 +76,13 @@ fn security_contexts_and_flags_are_added_to_the_defaults() {
 }
 
 #[test]
-fn with_a_service_monitor_the_operator_is_scraped_once() {
+fn service_monitor_replaces_operator_pod_monitor() {
     let objects = render(
         OPERATOR,
         &["--set=metrics.serviceMonitor.enabled=true,metrics.podMonitor.enabled=true"],
     );
-    let (monitor, service) = (
-        &only(&objects, "ServiceMonitor")["spec"],
-        only(&objects, "Service"),
-    );
+    let monitor = &only(&objects, "ServiceMonitor")["spec"];
+    let service = only(&objects, "Service");
     assert!(selects(
         &monitor["selector"]["matchLabels"],
         &service["metadata"]["labels"]
@@ -107,7 +105,7 @@ fn with_a_service_monitor_the_operator_is_scraped_once() {
 }
 
 #[test]
-fn the_network_policy_opens_only_the_metrics_port() {
+fn network_policy_opens_only_metrics_port() {
     let values = r#"--set-json=networkPolicy={"enabled":true,"metricsFrom":[{"podSelector":{}}]}"#;
     let objects = render(OPERATOR, &[values]);
     let policy = &only(&objects, "NetworkPolicy")["spec"];
@@ -122,7 +120,7 @@ fn the_network_policy_opens_only_the_metrics_port() {
 
 /// `helm upgrade --reuse-values` keeps the defaults of the older chart, which lack these.
 #[test]
-fn newer_values_may_be_missing() {
+fn charts_render_without_newer_values() {
     let missing = "--set=global=null,networkPolicy=null,metrics.serviceMonitor=null,extraArgs=null,securityContext=null,podSecurityContext=null";
     assert!(render(OPERATOR, &[missing]) == render(OPERATOR, &[]));
     assert_eq!(
@@ -132,7 +130,7 @@ fn newer_values_may_be_missing() {
 }
 
 #[test]
-fn a_package_renders_as_its_folder_does() {
+fn packaged_chart_renders_like_folder() {
     for chart in [OPERATOR, CLUSTER] {
         let folder = tempfile::tempdir().unwrap();
         let output = Helm::new().run([

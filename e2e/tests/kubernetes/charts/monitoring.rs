@@ -15,7 +15,7 @@ const ENABLED: [&str; 2] = [
 ];
 
 /// Runs `e2e/rules`; Go's cache makes its build cheap after the first time.
-fn rules(words: &[&str]) -> Result<String, String> {
+fn run_rules_tool(arguments: &[&str]) -> Result<String, String> {
     let binary = target_folder().join("tools/rules");
     fs::create_dir_all(binary.parent().unwrap()).unwrap();
     let built = Command::new("go")
@@ -26,10 +26,10 @@ fn rules(words: &[&str]) -> Result<String, String> {
         .status();
     assert!(built.unwrap().success(), "e2e/rules does not build");
     let output = Command::new(binary)
-        .args(words)
+        .args(arguments)
         .current_dir(root())
-        .output();
-    let output = output.unwrap();
+        .output()
+        .unwrap();
     if output.status.success() {
         Ok(String::from_utf8(output.stdout).unwrap())
     } else {
@@ -38,18 +38,22 @@ fn rules(words: &[&str]) -> Result<String, String> {
 }
 
 fn dashboards() -> Vec<PathBuf> {
-    let folder = fs::read_dir(root().join(OPERATOR).join("files/dashboards")).unwrap();
-    folder.map(|entry| entry.unwrap().path()).collect()
+    fs::read_dir(root().join(OPERATOR).join("files/dashboards"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect()
 }
 
 /// The series that Prometheus has: those of members, of the operator, and its own.
-fn known() -> BTreeSet<String> {
+fn known_series() -> BTreeSet<String> {
     let page = fs::read_to_string(root().join("docs/reference/operator-metrics.md")).unwrap();
-    let own = page.lines().filter_map(|line| line.strip_prefix("| `"));
-    let own = own.filter_map(|row| row.split('`').next());
+    let documented = page
+        .lines()
+        .filter_map(|line| line.strip_prefix("| `"))
+        .filter_map(|row| row.split('`').next());
     let families = etcd_metrics::FAMILIES.iter().map(|(family, _)| *family);
     let mut names = BTreeSet::new();
-    for family in own.chain(families) {
+    for family in documented.chain(families) {
         names.extend(["", "_bucket", "_count", "_sum"].map(|part| format!("{family}{part}")));
     }
     let other = [
@@ -63,21 +67,24 @@ fn known() -> BTreeSet<String> {
 }
 
 #[test]
-fn queries_parse_and_use_series_that_exist() {
+fn queries_parse_and_use_existing_series() {
     let mut files = vec![ALERTS.to_owned()];
     files.extend(dashboards().iter().map(|path| path.display().to_string()));
-    let words: Vec<&str> = files.iter().map(String::as_str).collect();
-    let asked = rules(&[&["names"][..], &words].concat()).unwrap();
-    let asked: BTreeSet<String> = asked.lines().map(str::to_owned).collect();
-    assert!(asked.len() > 30, "{asked:?}");
-    let known = known();
-    let unknown: Vec<&String> = asked.difference(&known).collect();
+    let paths: Vec<&str> = files.iter().map(String::as_str).collect();
+    let queried: BTreeSet<String> = run_rules_tool(&[&["names"][..], &paths].concat())
+        .unwrap()
+        .lines()
+        .map(str::to_owned)
+        .collect();
+    assert!(queried.len() > 30, "{queried:?}");
+    let known = known_series();
+    let unknown: Vec<&String> = queried.difference(&known).collect();
     assert!(unknown.is_empty(), "no scrape has {unknown:?}");
     // An invalid query is detected.
     let folder = tempfile::tempdir().unwrap();
     let wrong = folder.path().join("wrong.json");
     fs::write(&wrong, r#"{"panels": [{"expr": "sum(rate(up))"}]}"#).unwrap();
-    let output = rules(&["names", wrong.to_str().unwrap()]).unwrap_err();
+    let output = run_rules_tool(&["names", wrong.to_str().unwrap()]).unwrap_err();
     assert!(output.contains("sum(rate(up))"), "{output}");
 }
 
@@ -407,14 +414,14 @@ const QUIET: &[(&str, &[(&str, &str)])] = &[(
     ],
 )];
 
-/// The leader series of the operator in the release that [`handed_over`] renders.
+/// The leader series of the operator in the release that [`rendered_rules`] renders.
 const LEADER: &str =
     r#"cairn_operator_leader{namespace="etcd-system",pod="test-cairn-operator-5d8f7c9b6-x2v4k"}"#;
 /// Without this series, each case would also fire the alert for an absent operator.
-const OPERATOR_WORKS: (&str, &str) = (LEADER, "1x140");
+const OPERATOR_IS_LEADER: (&str, &str) = (LEADER, "1x140");
 
 /// The alerts as the chart passes them to Prometheus.
-fn handed_over() -> Value {
+fn rendered_rules() -> Value {
     let objects = render(OPERATOR, &ENABLED);
     only(&objects, "PrometheusRule")["spec"].clone()
 }
@@ -426,28 +433,30 @@ fn each_alert_fires_in_time_and_alone() {
             .iter()
             .map(|(name, values)| ((*name).to_owned(), json!(values)))
             .collect();
-        let (leader, works) = OPERATOR_WORKS;
-        series.entry(leader).or_insert(json!(works));
+        let (leader, values) = OPERATOR_IS_LEADER;
+        series.entry(leader).or_insert(json!(values));
         series
     };
+
     let quiet = QUIET.iter().map(|(name, series)| {
         json!({ "name": name, "series": with_operator(series), "minute": 59, "fires": {} })
     });
     let mut situations: Vec<Value> = quiet.collect();
-    for (alert, series, minute, word) in CASES {
+    for (alert, series, minute, text) in CASES {
         let series = with_operator(series);
-        for (minute, fires) in [(minute - 1, json!({})), (*minute, json!({ *alert: word }))] {
+        for (minute, fires) in [(minute - 1, json!({})), (*minute, json!({ *alert: text }))] {
             let name = format!("{alert} after {minute} minutes");
             situations.push(json!({
                 "name": name, "series": series, "minute": minute, "fires": fires,
             }));
         }
     }
+
     let folder = tempfile::tempdir().unwrap();
     let [alerts, cases] = ["alerts.yaml", "cases.json"].map(|name| folder.path().join(name));
-    fs::write(&alerts, handed_over().to_string()).unwrap();
+    fs::write(&alerts, rendered_rules().to_string()).unwrap();
     fs::write(&cases, Value::from(situations).to_string()).unwrap();
-    let output = rules(&["test", alerts.to_str().unwrap(), cases.to_str().unwrap()]);
+    let output = run_rules_tool(&["test", alerts.to_str().unwrap(), cases.to_str().unwrap()]);
     output.unwrap_or_else(|output| panic!("{output}"));
 }
 
@@ -456,7 +465,7 @@ const CONDITIONS: [&str; 4] = ["Available", "Ready", "Stalled", "AllMembersReady
 
 /// Values of these conditions, and the resulting counts: clusters that have no quorum, that are stalled, and that lack
 /// a member.
-const COUNTED: [(&str, [u8; 4], [u8; 3]); 4] = [
+const PANEL_COUNTS: [(&str, [u8; 4], [u8; 3]); 4] = [
     ("all is well", [1, 1, 0, 1], [0, 0, 0]),
     ("the quorum is lost", [0, 0, 1, 0], [1, 1, 1]),
     ("the quorum is away for a moment", [0, 0, 0, 0], [1, 0, 1]),
@@ -464,52 +473,55 @@ const COUNTED: [(&str, [u8; 4], [u8; 3]); 4] = [
 ];
 
 #[test]
-fn the_dashboard_counts_clusters_by_what_their_conditions_say() {
+fn dashboard_counts_clusters_by_condition() {
     let board = root().join(OPERATOR).join("files/dashboards/clusters.json");
     let board: Value = serde_json::from_str(&fs::read_to_string(board).unwrap()).unwrap();
     let panels = board["panels"].as_array().unwrap();
     let titles = ["Without a quorum", "Stalled", "With a missing member"];
     // A rule that always fires reports the value of a panel.
-    let rules_of = titles.map(|title| {
+    let panel_rules = titles.map(|title| {
         let panel = panels.iter().find(|panel| panel["title"] == title);
         let query = text(panel.unwrap(), "/targets/0/expr");
         let summary = json!({ "summary": "shows {{ $value }}" });
         json!({ "alert": title, "expr": format!("({query}) >= 0"), "annotations": summary })
     });
-    let situations = COUNTED.map(|(name, holds, counts)| {
-        let condition_series = CONDITIONS.iter().zip(holds).map(|(condition, holds)| {
+
+    let situations = PANEL_COUNTS.map(|(name, values, counts)| {
+        let condition_series = CONDITIONS.iter().zip(values).map(|(condition, values)| {
             let labels = format!(r#"condition="{condition}",namespace="a",name="b""#);
             let series = format!("cairn_operator_cluster_condition{{{labels}}}");
-            (series, json!(format!("{holds}x9")))
+            (series, json!(format!("{values}x9")))
         });
         let mut series = serde_json::Map::from_iter(condition_series);
         let members = r#"cairn_operator_cluster_members{namespace="a",name="b"}"#;
         series.insert(members.to_owned(), json!("3x9"));
-        let shown = titles.iter().zip(counts);
-        let shown =
-            shown.map(|(title, count)| ((*title).to_owned(), json!(format!("shows {count}"))));
+        let shown = titles
+            .iter()
+            .zip(counts)
+            .map(|(title, count)| ((*title).to_owned(), json!(format!("shows {count}"))));
         let fires = serde_json::Map::from_iter(shown);
         json!({ "name": name, "series": series, "minute": 5, "fires": fires })
     });
+
     let folder = tempfile::tempdir().unwrap();
     let [panels, cases] = ["panels.yaml", "cases.json"].map(|name| folder.path().join(name));
-    let groups = json!({ "groups": [{ "name": "panels", "rules": rules_of }] });
+    let groups = json!({ "groups": [{ "name": "panels", "rules": panel_rules }] });
     fs::write(&panels, groups.to_string()).unwrap();
     fs::write(&cases, json!(situations).to_string()).unwrap();
-    let output = rules(&["test", panels.to_str().unwrap(), cases.to_str().unwrap()]);
+    let output = run_rules_tool(&["test", panels.to_str().unwrap(), cases.to_str().unwrap()]);
     output.unwrap_or_else(|output| panic!("{output}"));
 }
 
 fn alerts() -> Vec<Value> {
     let groups = file(ALERTS)["groups"].as_array().cloned().unwrap();
-    let rules = groups
+    groups
         .iter()
-        .flat_map(|group| group["rules"].as_array().cloned().unwrap());
-    rules.collect()
+        .flat_map(|group| group["rules"].as_array().cloned().unwrap())
+        .collect()
 }
 
 #[test]
-fn each_alert_has_a_case_a_page_and_words() {
+fn each_alert_has_case_runbook_and_annotations() {
     let page = fs::read_to_string(root().join("docs/troubleshooting/alerts.md")).unwrap();
     let mut headings: BTreeSet<&str> = page
         .lines()
@@ -530,23 +542,24 @@ fn each_alert_has_a_case_a_page_and_words() {
             ["critical", "warning", "info"].contains(&severity),
             "{name}"
         );
-        for words in ["summary", "description"] {
-            let words = text(&alert, &format!("/annotations/{words}"));
-            assert!(words.ends_with('.'), "{name}: {words}");
+        for annotation in ["summary", "description"] {
+            let sentence = text(&alert, &format!("/annotations/{annotation}"));
+            assert!(sentence.ends_with('.'), "{name}: {sentence}");
         }
     }
     assert!(headings.is_empty(), "no alert is called {headings:?}");
 }
 
 #[test]
-fn the_chart_hands_them_to_prometheus_and_grafana() {
+fn chart_renders_alerts_dashboards_and_monitors() {
     let objects = render(OPERATOR, &ENABLED);
     // helm leaves alert templates unchanged. It only adds the release's labels to the alert for an absent operator.
     let absent = "/groups/0/rules/0/expr";
-    let (handed, mut own) = (handed_over(), file(ALERTS));
-    assert!(text(&handed, absent).contains(r#"{namespace="etcd-system","#));
-    own["groups"][0]["rules"][0]["expr"] = json!(text(&handed, absent));
-    assert_eq!(handed, own);
+    let rendered = rendered_rules();
+    let mut source = file(ALERTS);
+    assert!(text(&rendered, absent).contains(r#"{namespace="etcd-system","#));
+    source["groups"][0]["rules"][0]["expr"] = json!(text(&rendered, absent));
+    assert_eq!(rendered, source);
     let page = "--set=metrics.alerts.runbookURL=https://docs.example/alerts.md";
     let linked = render(OPERATOR, &[ENABLED[0], page]);
     let first = &only(&linked, "PrometheusRule")["spec"]["groups"][0]["rules"][0];
@@ -571,7 +584,7 @@ fn the_chart_hands_them_to_prometheus_and_grafana() {
     let endpoint = |monitor: &Value| monitor["spec"]["podMetricsEndpoints"][0].clone();
     assert_eq!(monitors.len(), 3);
     // etcd's own alerts count all pods of a job with etcd in its name as members.
-    let job = |at: usize| endpoint(monitors[at])["relabelings"][0]["replacement"].clone();
+    let job = |index: usize| endpoint(monitors[index])["relabelings"][0]["replacement"].clone();
     assert_eq!([job(1), job(2)], ["etcd/$1", "cairn-backup/$1"]);
     // The operator's series carry the namespace of a cluster, and Prometheus must not overwrite it.
     assert_eq!(endpoint(monitors[0])["honorLabels"], true);

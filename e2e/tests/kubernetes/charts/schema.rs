@@ -20,27 +20,36 @@ const CLUSTERS: &str = "/apis/cairn.dev/v1alpha1/namespaces/prod/etcdclusters";
 const NAMESPACES: &str = "/api/v1/namespaces";
 
 /// The API server's response, or its error.
-async fn ask(client: &Client, method: Method, path: &str, body: &Value) -> Result<Value, String> {
+async fn call_api(
+    client: &Client,
+    method: Method,
+    path: &str,
+    body: &Value,
+) -> Result<Value, String> {
     let kind = match method {
         Method::PATCH => "application/merge-patch+json",
         _ => "application/json",
     };
-    let request = Request::builder().method(method).uri(path);
-    let request = request.header("content-type", kind);
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header("content-type", kind);
     let body = match body {
         Value::Null => Vec::new(),
         body => body.to_string().into_bytes(),
     };
     let request = request.body(body).unwrap();
-    let answer = client.request::<Value>(request).await;
-    answer.map_err(|error| error.to_string())
+    client
+        .request::<Value>(request)
+        .await
+        .map_err(|error| error.to_string())
 }
 
 /// Retries until there is a result: a schema takes effect a moment after it is written.
-async fn eventually(what: &str, mut look: impl AsyncFnMut() -> Option<Value>) -> Value {
+async fn eventually(what: &str, mut poll: impl AsyncFnMut() -> Option<Value>) -> Value {
     let began = Instant::now();
     loop {
-        if let Some(found) = look().await {
+        if let Some(found) = poll().await {
             return found;
         }
         assert!(began.elapsed() < LIMIT, "{what}");
@@ -56,19 +65,19 @@ fn cluster(name: &str, spec: &Value) -> Value {
 }
 
 /// Removes all validation rules, to simulate an older CRD.
-fn forget_rules(schema: &mut Value) {
+fn remove_validation_rules(schema: &mut Value) {
     match schema {
         Value::Object(fields) => {
             fields.remove("x-kubernetes-validations");
-            fields.values_mut().for_each(forget_rules);
+            fields.values_mut().for_each(remove_validation_rules);
         }
-        Value::Array(items) => items.iter_mut().for_each(forget_rules),
+        Value::Array(items) => items.iter_mut().for_each(remove_validation_rules),
         _ => {}
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_real_api_server_refuses_what_people_get_wrong() {
+async fn api_server_rejects_common_spec_mistakes() {
     let folder = tempfile::tempdir().unwrap();
     let store = Server::start(Kind::Cairn, folder.path(), &[]);
     let kubernetes = folder.path().join("kubernetes");
@@ -76,57 +85,69 @@ async fn a_real_api_server_refuses_what_people_get_wrong() {
     let config = Kubeconfig::read_from(server.kubeconfig()).unwrap();
     let config = Config::from_custom_kubeconfig(config, &KubeConfigOptions::default()).await;
     let client = &Client::try_from(config.unwrap()).unwrap();
-    let space = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "prod" } });
+
+    let namespace =
+        json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "prod" } });
     eventually("no namespace can be made", async || {
-        let made = ask(client, Method::POST, NAMESPACES, &space).await;
-        made.ok()
+        call_api(client, Method::POST, NAMESPACES, &namespace)
+            .await
+            .ok()
     })
     .await;
 
     let new = file("crds/yaml/etcdclusters.yaml");
     let mut old = new.clone();
-    forget_rules(&mut old["spec"]["versions"]);
-    ask(client, Method::POST, CRDS, &old).await.unwrap();
+    remove_validation_rules(&mut old["spec"]["versions"]);
+    call_api(client, Method::POST, CRDS, &old).await.unwrap();
     let small = cluster("old", &json!({ "storage": { "size": 2 } }));
     eventually("the older CRD takes no size without a unit", async || {
-        ask(client, Method::POST, CLUSTERS, &small).await.ok()
+        call_api(client, Method::POST, CLUSTERS, &small).await.ok()
     })
     .await;
 
     let path = format!("{CRDS}/etcdclusters.cairn.dev");
-    let put = json!({ "spec": new["spec"] });
-    ask(client, Method::PATCH, &path, &put).await.unwrap();
-    let trial = format!("{CLUSTERS}?dryRun=All");
+    let patch = json!({ "spec": new["spec"] });
+    call_api(client, Method::PATCH, &path, &patch)
+        .await
+        .unwrap();
+    let dry_run = format!("{CLUSTERS}?dryRun=All");
     eventually("a size without a unit is taken", async || {
-        let refusal = ask(
+        call_api(
             client,
             Method::POST,
-            &trial,
+            &dry_run,
             &cluster("new", &small["spec"]),
         )
-        .await;
-        refusal.err().map(Value::String)
+        .await
+        .err()
+        .map(Value::String)
     })
     .await;
-    refuse_and_take(client, &trial).await;
+    check_spec_validation(client, &dry_run).await;
 
     // A stored object stays usable until the invalid field itself is changed.
-    let own = format!("{CLUSTERS}/old");
+    let cluster_path = format!("{CLUSTERS}/old");
     let other = json!({ "spec": { "replicas": 5 } });
-    let changed = ask(client, Method::PATCH, &own, &other).await.unwrap();
+    let changed = call_api(client, Method::PATCH, &cluster_path, &other)
+        .await
+        .unwrap();
     assert_eq!(changed["spec"]["storage"]["size"], 2);
     let worse = json!({ "spec": { "storage": { "size": 3 } } });
-    let refusal = ask(client, Method::PATCH, &own, &worse).await.unwrap_err();
+    let refusal = call_api(client, Method::PATCH, &cluster_path, &worse)
+        .await
+        .unwrap_err();
     assert!(refusal.contains("Write 8Gi, not 8"), "{refusal}");
     let right = json!({ "spec": { "storage": { "size": "2Gi" } } });
-    ask(client, Method::PATCH, &own, &right).await.unwrap();
+    call_api(client, Method::PATCH, &cluster_path, &right)
+        .await
+        .unwrap();
 
-    end_a_namespace(client).await;
+    delete_namespace_with_protected_cluster(client).await;
 }
 
 /// Checks invalid specs, each with a part of the API server's error, and similar specs that are valid.
-async fn refuse_and_take(client: &Client, trial: &str) {
-    for (spec, words) in [
+async fn check_spec_validation(client: &Client, dry_run: &str) {
+    for (spec, expected) in [
         (json!({ "storage": { "size": 2 } }), "Write 8Gi, not 8"),
         (json!({ "storage": { "size": "8GB" } }), "Write 8Gi, not 8"),
         (json!({ "storage": { "size": "8g" } }), "Write 8Gi, not 8"),
@@ -165,12 +186,12 @@ async fn refuse_and_take(client: &Client, trial: &str) {
         ),
         (json!({ "repair": { "diskGrace": "5" } }), "diskGrace"),
     ] {
-        let refusal = ask(client, Method::POST, trial, &cluster("new", &spec)).await;
+        let refusal = call_api(client, Method::POST, dry_run, &cluster("new", &spec)).await;
         let refusal = refusal.map_or_else(
             |refusal| refusal,
-            |taken| format!("taken as {}", taken["spec"]),
+            |accepted| format!("taken as {}", accepted["spec"]),
         );
-        assert!(refusal.contains(words), "{spec}: {refusal}");
+        assert!(refusal.contains(expected), "{spec}: {refusal}");
     }
     for spec in [
         json!({ "storage": { "size": 8_589_934_592_u64 } }),
@@ -184,17 +205,17 @@ async fn refuse_and_take(client: &Client, trial: &str) {
         json!({ "tls": { "client": { "extraSANs": ["*.example.com", "10.0.0.9", "fd00::9"] } } }),
         json!({ "defrag": { "schedule": "*/30 3 * * 0" } }),
     ] {
-        let taken = ask(client, Method::POST, trial, &cluster("new", &spec)).await;
-        taken.unwrap_or_else(|refusal| panic!("{spec}: {refusal}"));
+        let accepted = call_api(client, Method::POST, dry_run, &cluster("new", &spec)).await;
+        accepted.unwrap_or_else(|refusal| panic!("{spec}: {refusal}"));
     }
     // Null means the default, not 0 bytes.
     let none = json!({ "storage": { "size": null } });
-    let taken = ask(client, Method::POST, trial, &cluster("new", &none)).await;
-    assert_eq!(taken.unwrap()["spec"]["storage"]["size"], "8Gi");
+    let accepted = call_api(client, Method::POST, dry_run, &cluster("new", &none)).await;
+    assert_eq!(accepted.unwrap()["spec"]["storage"]["size"], "8Gi");
 }
 
 /// The namespace controller's user differs between Kubernetes distributions. Here it is the administrator.
-async fn end_a_namespace(client: &Client) {
+async fn delete_namespace_with_protected_cluster(client: &Client) {
     let objects = render(OPERATOR, &[]);
     for (kind, plural) in [
         ("ValidatingAdmissionPolicy", "validatingadmissionpolicies"),
@@ -204,15 +225,18 @@ async fn end_a_namespace(client: &Client) {
         ),
     ] {
         let path = format!("{POLICIES}/{plural}");
-        let made = ask(client, Method::POST, &path, only(&objects, kind)).await;
-        made.unwrap();
+        let created = call_api(client, Method::POST, &path, only(&objects, kind)).await;
+        created.unwrap();
     }
+
     let kept = cluster("kept", &json!({ "deletionProtection": true }));
-    ask(client, Method::POST, CLUSTERS, &kept).await.unwrap();
-    let own = format!("{CLUSTERS}/kept");
-    let trial = format!("{own}?dryRun=All");
+    call_api(client, Method::POST, CLUSTERS, &kept)
+        .await
+        .unwrap();
+    let cluster_path = format!("{CLUSTERS}/kept");
+    let dry_run = format!("{cluster_path}?dryRun=All");
     eventually("a protected cluster can be deleted", async || {
-        let refusal = ask(client, Method::DELETE, &trial, &Value::Null)
+        let refusal = call_api(client, Method::DELETE, &dry_run, &Value::Null)
             .await
             .err()?;
         assert!(
@@ -222,12 +246,15 @@ async fn end_a_namespace(client: &Client) {
         Some(Value::Null)
     })
     .await;
-    let space = format!("{NAMESPACES}/prod");
-    ask(client, Method::DELETE, &space, &Value::Null)
+
+    let namespace = format!("{NAMESPACES}/prod");
+    call_api(client, Method::DELETE, &namespace, &Value::Null)
         .await
         .unwrap();
     eventually("it keeps its namespace from ending", async || {
-        ask(client, Method::DELETE, &own, &Value::Null).await.ok()
+        call_api(client, Method::DELETE, &cluster_path, &Value::Null)
+            .await
+            .ok()
     })
     .await;
 }

@@ -14,15 +14,18 @@ use crate::kubernetes::charts::{CLUSTER, NAMESPACE, OPERATOR, documents, of_kind
 type Objects = BTreeMap<(String, String), Value>;
 
 fn by_name(objects: Vec<Value>) -> Objects {
-    let named = objects.into_iter().map(|object| {
-        let (kind, name) = (text(&object, "/kind"), text(&object, "/metadata/name"));
-        ((kind.to_owned(), name.to_owned()), object)
-    });
-    named.collect()
+    objects
+        .into_iter()
+        .map(|object| {
+            let kind = text(&object, "/kind");
+            let name = text(&object, "/metadata/name");
+            ((kind.to_owned(), name.to_owned()), object)
+        })
+        .collect()
 }
 
 /// Both charts of a release, rendered with default values. `None` if this clone lacks the commit.
-fn before(release: Release) -> Option<[Vec<Value>; 2]> {
+fn render_release(release: Release) -> Option<[Vec<Value>; 2]> {
     let folder = tempfile::tempdir().unwrap();
     release.extract(folder.path()).then(|| {
         [OPERATOR, CLUSTER].map(|chart| {
@@ -41,70 +44,77 @@ fn before(release: Release) -> Option<[Vec<Value>; 2]> {
 }
 
 /// Collects the parts of a schema that `new` removes or changes.
-fn lost(old: &Value, new: &Value, path: &str, found: &mut Vec<String>) {
+fn find_breaking_changes(old: &Value, new: &Value, path: &str, changes: &mut Vec<String>) {
     for (name, old) in old["properties"].as_object().into_iter().flatten() {
         let path = format!("{path}.{name}");
         let Some(new) = new["properties"].get(name) else {
-            found.push(format!("{path} is gone"));
+            changes.push(format!("{path} is gone"));
             continue;
         };
-        for word in ["type", "default"] {
-            if old.get(word).is_some() && !old[word].is_object() && old[word] != new[word] {
-                found.push(format!(
-                    "{path}: {word} was {} and is {}",
-                    old[word], new[word]
+        for keyword in ["type", "default"] {
+            if old.get(keyword).is_some()
+                && !old[keyword].is_object()
+                && old[keyword] != new[keyword]
+            {
+                changes.push(format!(
+                    "{path}: {keyword} was {} and is {}",
+                    old[keyword], new[keyword]
                 ));
             }
         }
-        lost(old, new, &path, found);
+        find_breaking_changes(old, new, &path, changes);
     }
     if old["items"].is_object() {
-        lost(&old["items"], &new["items"], &format!("{path}[]"), found);
+        find_breaking_changes(&old["items"], &new["items"], &format!("{path}[]"), changes);
     }
 }
 
 #[test]
-fn an_upgrade_from_the_landing_before_changes_nothing_that_is_fixed() {
+fn chart_upgrade_changes_no_immutable_field() {
     for release in previous::tried() {
-        match before(release) {
-            Some([operator, cluster]) => upgrade(operator, &cluster),
+        match render_release(release) {
+            Some([operator, cluster]) => assert_upgrade_is_safe(operator, &cluster),
             None => println!("{} is not in this clone: not tried", release.commit()),
         }
     }
 }
 
-fn upgrade(operator: Vec<Value>, cluster: &[Value]) {
-    let (old, new) = (by_name(operator), by_name(render(OPERATOR, &[])));
+fn assert_upgrade_is_safe(operator: Vec<Value>, cluster: &[Value]) {
+    let old = by_name(operator);
+    let new = by_name(render(OPERATOR, &[]));
     for ((kind, name), old) in &old {
         // helm recreates hooks each time.
         if old["metadata"]["annotations"]["helm.sh/hook"].is_string() {
             continue;
         }
-        let new = new.get(&(kind.clone(), name.clone()));
-        let new = new.unwrap_or_else(|| panic!("{kind} {name} is gone with an upgrade"));
-        let fixed: &[&str] = match kind.as_str() {
+        let new = new
+            .get(&(kind.clone(), name.clone()))
+            .unwrap_or_else(|| panic!("{kind} {name} is gone with an upgrade"));
+        let immutable: &[&str] = match kind.as_str() {
             "Deployment" => &["/spec/selector"],
             "ClusterRoleBinding" | "RoleBinding" => &["/roleRef"],
             _ => &[],
         };
-        for pointer in fixed {
+        for pointer in immutable {
             assert_eq!(old.pointer(pointer), new.pointer(pointer), "{kind} {name}");
         }
     }
-    let mut found = Vec::new();
+
+    let mut changes = Vec::new();
     for (key, crd) in old
         .iter()
         .filter(|(_, object)| object["kind"] == "CustomResourceDefinition")
     {
         let schema = "/spec/versions/0/schema/openAPIV3Schema/properties/spec";
-        lost(
+        find_breaking_changes(
             crd.pointer(schema).unwrap(),
             new[key].pointer(schema).unwrap(),
             "spec",
-            &mut found,
+            &mut changes,
         );
     }
-    assert!(found.is_empty(), "{found:#?}");
+    assert!(changes.is_empty(), "{changes:#?}");
+
     // The cluster chart renders the same spec as before.
     let new = render(CLUSTER, &[]);
     let specs = [cluster, &new].map(|objects| of_kind(objects, "EtcdCluster")[0]["spec"].clone());
@@ -113,7 +123,7 @@ fn upgrade(operator: Vec<Value>, cluster: &[Value]) {
 
 /// The schema comparison can fail.
 #[test]
-fn a_field_that_is_taken_away_is_noticed() {
+fn removed_schema_field_is_detected() {
     let old = serde_json::json!({"properties": {
         "a": {"type": "string", "default": "x"},
         "b": {"type": "array", "items": {"properties": {"c": {"type": "integer"}}}},
@@ -122,10 +132,10 @@ fn a_field_that_is_taken_away_is_noticed() {
         "a": {"type": "string", "default": "y"},
         "b": {"type": "array", "items": {"properties": {}}},
     }});
-    let mut found = Vec::new();
-    lost(&old, &new, "spec", &mut found);
-    assert_eq!(found.len(), 2, "{found:?}");
-    found.clear();
-    lost(&old, &old, "spec", &mut found);
-    assert!(found.is_empty());
+    let mut changes = Vec::new();
+    find_breaking_changes(&old, &new, "spec", &mut changes);
+    assert_eq!(changes.len(), 2, "{changes:?}");
+    changes.clear();
+    find_breaking_changes(&old, &old, "spec", &mut changes);
+    assert!(changes.is_empty());
 }

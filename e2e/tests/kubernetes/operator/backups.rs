@@ -14,32 +14,35 @@ const PAGE: &str = "docs/kubernetes/backups.md";
 
 #[test]
 #[ignore = "fifteen minutes: make full SHARD=operator-backups"]
-fn deleted_keys_and_a_deleted_cluster_come_back() {
+fn deleted_keys_and_cluster_are_restored() {
     let story = Story::begin();
     story.install(&[], "");
     // The restore in place then fills two volumes. The new cluster at the end has one for each member.
     let spec = "{replicas: 3, storage: {wal: {}}}";
     story.try_apply(&cluster("db", spec)).unwrap();
     story.wait_ready("db", 3);
-    story.request(
+
+    story.assert_request_ends(
         "EtcdBackup",
         "early",
         "{cluster: db}",
         "Failed",
         "no spec.backup",
     );
-    story.request(
+    story.assert_request_ends(
         "EtcdRestore",
         "typo",
         "{cluster: bd, to: {}}",
         "Failed",
         "no EtcdCluster bd",
     );
-    story.back_up_to_a_volume();
+
+    story.back_up_to_volume();
     story.restore_deleted_keys_under_load();
+
     let address = format!("{CONTROL}:7070");
     let folder = story.desk.path();
-    let _s3 = Process::of(
+    let _s3 = Process::spawn(
         story.k8s.command(tool("versitygw")),
         &folder.join("s3.log"),
         &s3_arguments(folder, &address),
@@ -47,25 +50,26 @@ fn deleted_keys_and_a_deleted_cluster_come_back() {
         // Kubernetes.
         &[("VGW_DISABLE_OTMP", "true")],
     );
-    story.back_up_to_a_bucket(&address);
-    story.recreate_the_cluster(&address);
-    story.restore_with_a_former_key_and_a_revoked_user();
-    story.apply_the_first_manifests_again();
+
+    story.back_up_to_bucket(&address);
+    story.recreate_cluster_from_bucket(&address);
+    story.restore_with_former_key_and_revoked_user();
+    story.reapply_original_manifests();
     // The finalizer for the last base does not block the deletion of a namespace.
     story
         .k8s
-        .must(&["delete", "namespace", NS, "--timeout=3m"])
+        .kubectl_ok(&["delete", "namespace", NS, "--timeout=3m"])
         .unwrap();
 }
 
 impl Story {
     /// Creates an EtcdBackup or EtcdRestore, and waits until it finishes.
-    fn request(&self, kind: &str, name: &str, spec: &str, phase: &str, words: &str) {
+    fn assert_request_ends(&self, kind: &str, name: &str, spec: &str, phase: &str, message: &str) {
         self.try_apply(&cluster(name, spec).replace("EtcdCluster", kind))
             .unwrap();
         let status = self.wait_request(kind, name);
         assert!(
-            status["phase"] == phase && text(&status["message"]).contains(words),
+            status["phase"] == phase && text(&status["message"]).contains(message),
             "{status}"
         );
     }
@@ -86,7 +90,7 @@ impl Story {
         status
     }
 
-    fn back_up_to_a_volume(&self) {
+    fn back_up_to_volume(&self) {
         let members = self.pods("db");
         self.etcdctl("db", &["put", "orders/1", "in the base"]);
         self.patch("db", &pages::yaml(PAGE, "size: 10Gi"));
@@ -97,13 +101,15 @@ impl Story {
         });
         let status = self.typed("docs/kubernetes/backups.md", ".status.backup", &[]);
         assert!(status.contains("recoverableFrom"), "{status}");
+
         self.try_apply(&pages::yaml(PAGE, "kind: EtcdBackup"))
             .unwrap();
         self.wait_request("EtcdBackup", "before-migration");
         let listed = self.typed("docs/kubernetes/backups.md", "get etcdbackups", &[]);
         assert_eq!(listed.matches("Completed").count(), 2, "{listed}");
+
         let wrong = "{cluster: db, to: {time: 2001-01-01T00:00:00Z}, skipSafetyBackup: true}";
-        self.request(
+        self.assert_request_ends(
             "EtcdRestore",
             "wrong",
             wrong,
@@ -116,11 +122,13 @@ impl Story {
     fn restore_deleted_keys_under_load(&self) {
         self.etcdctl("db", &["put", "orders/17", "paid"]);
         let orders = || self.etcdctl("db", &["get", "--prefix", "orders/"]);
-        let (before, id) = (orders(), self.status("db")["clusterID"].clone());
-        let writer = self.write_on("db");
+        let before = orders();
+        let id = self.status("db")["clusterID"].clone();
+        let writer = self.start_writer("db");
         sleep(Duration::from_secs(2));
         let moment = now();
         sleep(Duration::from_secs(1));
+
         self.typed("docs/kubernetes/backups.md", "etcdctl del", &[]);
         assert_eq!(orders(), "");
         self.k8s
@@ -129,6 +137,7 @@ impl Story {
                 Ok(log.contains("delete").then_some(()))
             })
             .unwrap();
+
         let request =
             pages::yaml(PAGE, "kind: EtcdRestore").replace("2026-12-24T18:00:00Z", &moment);
         fs::write(self.desk.path().join("undo.yaml"), request).unwrap();
@@ -136,6 +145,7 @@ impl Story {
         let status = self.wait_request("EtcdRestore", "undo");
         assert_eq!(status["phase"], "Completed", "{status}");
         self.typed("docs/kubernetes/backups.md", "wait etcdrestore/undo", &[]);
+
         // Writes after the restored point are undone. The writer continues, and must lose no write from here on.
         self.shell("cd /tmp; : > answered; until [ -s answered ]; do sleep 1; done");
         assert_eq!(orders(), before);
@@ -146,6 +156,7 @@ impl Story {
             now["backup"]["history"] != status["previousHistory"]
         });
         self.wait_condition("db", "BackupHealthy", "True");
+
         let events = [
             "get",
             "events",
@@ -153,10 +164,10 @@ impl Story {
             NS,
             "--field-selector=involvedObject.kind=EtcdCluster",
         ];
-        println!("{}", self.k8s.must(&events).unwrap());
+        println!("{}", self.k8s.kubectl_ok(&events).unwrap());
     }
 
-    fn back_up_to_a_bucket(&self, address: &str) {
+    fn back_up_to_bucket(&self, address: &str) {
         self.typed(
             "docs/kubernetes/backups.md",
             "generic s3",
@@ -173,9 +184,10 @@ impl Story {
                 .to_string()
                 .contains("SignatureDoesNotMatch")
         });
+
         let correct = r#"{"stringData":{"AWS_SECRET_ACCESS_KEY":"secret\n"}}"#;
         self.k8s
-            .must(&[
+            .kubectl_ok(&[
                 "patch",
                 "secret",
                 "s3",
@@ -188,7 +200,7 @@ impl Story {
         self.wait_condition("db", "BackupHealthy", "True");
     }
 
-    fn recreate_the_cluster(&self, address: &str) {
+    fn recreate_cluster_from_bucket(&self, address: &str) {
         self.etcdctl("db", &["put", "orders/18", "last"]);
         self.typed("docs/start/kubernetes.md", "delete etcd db", &[]);
         self.wait_no_pods("db");
@@ -206,7 +218,10 @@ impl Story {
         let values = self.etcdctl("db", &["get", "--prefix", "orders/", "--print-value-only"]);
         assert_eq!(values, "in the base\npaid\nlast\n");
         self.wait_condition("db", "BackupHealthy", "True");
-        let listed = self.k8s.must(&["get", "etcd", "--namespace", NS]).unwrap();
+        let listed = self
+            .k8s
+            .kubectl_ok(&["get", "etcd", "--namespace", NS])
+            .unwrap();
         assert!(listed.contains("Archiving"), "{listed}");
     }
 
@@ -217,12 +232,12 @@ impl Story {
         self.wait_user(name, "AuthenticationOff");
     }
 
-    fn restore_with_a_former_key_and_a_revoked_user(&self) {
+    fn restore_with_former_key_and_revoked_user(&self) {
         self.declare_user("stays");
         self.declare_user("leaves");
-        self.request("EtcdBackup", "old-key", "{cluster: db}", "Completed", "");
+        self.assert_request_ends("EtcdBackup", "old-key", "{cluster: db}", "Completed", "");
         self.k8s
-            .must(&["delete", "etcduser", "leaves", "--namespace", NS])
+            .kubectl_ok(&["delete", "etcduser", "leaves", "--namespace", NS])
             .unwrap();
 
         let history = self.status("db")["backup"]["history"].clone();
@@ -232,21 +247,21 @@ impl Story {
             status["backup"]["history"] != history && status["backup"]["lastVerified"].is_string()
         });
 
-        let request = "{cluster: db, backup: old-key}";
-        self.request("EtcdRestore", "old-key", request, "Completed", "");
+        let spec = "{cluster: db, backup: old-key}";
+        self.assert_request_ends("EtcdRestore", "old-key", spec, "Completed", "");
         self.wait_ready("db", 3);
         assert_eq!(self.etcdctl("db", &["user", "list"]), "stays\n");
         self.wait_condition("db", "BackupHealthy", "True");
     }
 
     /// As a GitOps tool does after the loss of a namespace.
-    fn apply_the_first_manifests_again(&self) {
+    fn reapply_original_manifests(&self) {
         let backup = self.object("db")["spec"]["backup"].clone();
         self.typed("docs/start/kubernetes.md", "delete etcd db", &[]);
         self.wait_no_pods("db");
         self.typed("docs/troubleshooting/lost-quorum.md", "delete pvc", &[]);
         self.k8s
-            .must(&["delete", "etcduser", "stays", "--namespace", NS])
+            .kubectl_ok(&["delete", "etcduser", "stays", "--namespace", NS])
             .unwrap();
 
         let spec = json!({ "replicas": 3, "backup": backup });

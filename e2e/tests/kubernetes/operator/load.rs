@@ -25,7 +25,7 @@ pub struct Load<'a> {
 }
 
 /// Writes the files of a Secret, each one atomically, because a client may be reading it.
-pub fn show(secret: &Value, folder: &Path) {
+pub fn write_secret_files(secret: &Value, folder: &Path) {
     for (file, data) in secret["data"].as_object().unwrap() {
         let draft = folder.join("draft");
         fs::write(&draft, BASE64_STANDARD.decode(text(data)).unwrap()).unwrap();
@@ -47,7 +47,7 @@ impl Story {
         let service = format!("{cluster}-client.{NS}.svc:2379");
         let mut program = self.k8s.command(env!("CARGO_BIN_EXE_load"));
         if let Some(secret) = self.client_secret(cluster) {
-            show(&secret, certificates.path());
+            write_secret_files(&secret, certificates.path());
             program.arg(format!("https://{service}"));
             program.arg("--certificates").arg(certificates.path());
         } else {
@@ -66,7 +66,7 @@ impl Story {
     }
 
     /// Starts a writer that runs until it is stopped, and waits for its first write.
-    pub fn write_on(&self, cluster: &str) -> Writer<'_> {
+    pub fn start_writer(&self, cluster: &str) -> Writer<'_> {
         let flags = self.copy_client_files(cluster).join(" ");
         let put = format!("etcdctl {flags} --command-timeout=3s put {WRITTEN}$n yes");
         let each = format!("n=$((n + 1)); {put} && echo {WRITTEN}$n >> answered");
@@ -85,48 +85,55 @@ impl Story {
 impl Writer<'_> {
     /// Stops the writer, and checks that every acknowledged write exists.
     pub fn end(self) {
-        let ended = "cd /tmp; touch end; until [ -e ended ]; do sleep 1; done; cat answered";
-        let answered = self.story.shell(ended);
+        let stop_script = "cd /tmp; touch end; until [ -e ended ]; do sleep 1; done; cat answered";
+        let acknowledged = self.story.shell(stop_script);
         let keys = ["get", "--prefix", WRITTEN, "--keys-only"];
-        let kept = self.story.etcdctl(&self.cluster, &keys);
-        let kept: BTreeSet<&str> = kept.lines().collect();
-        let lost: Vec<&str> = answered.lines().filter(|key| !kept.contains(key)).collect();
+        let output = self.story.etcdctl(&self.cluster, &keys);
+        let stored: BTreeSet<&str> = output.lines().collect();
+        let lost: Vec<&str> = acknowledged
+            .lines()
+            .filter(|key| !stored.contains(key))
+            .collect();
         assert!(lost.is_empty(), "acknowledged and lost: {lost:?}");
-        println!("{} writes were acknowledged", answered.lines().count());
+        println!("{} writes were acknowledged", acknowledged.lines().count());
     }
 }
 
 impl Load<'_> {
-    fn done(&self) -> usize {
-        let output_file = fs::read_to_string(self.output_file.path()).unwrap();
-        let whole = output_file.rsplit_once('\n').map_or("", |(whole, _)| whole);
-        let last = whole.lines().next_back();
-        last.map_or(0, |count| count.parse().unwrap())
+    fn request_count(&self) -> usize {
+        let output = fs::read_to_string(self.output_file.path()).unwrap();
+        let complete_lines = output
+            .rsplit_once('\n')
+            .map_or("", |(complete_lines, _)| complete_lines);
+        complete_lines
+            .lines()
+            .next_back()
+            .map_or(0, |count| count.parse().unwrap())
     }
 
     /// Updates the load's files from the cluster's current client Secret, as a kubelet does after a while.
     pub fn renew(&self, cluster: &str) {
         let secret = self.story.client_secret(cluster).unwrap();
-        show(&secret, self.certificates.path());
+        write_secret_files(&secret, self.certificates.path());
     }
 
     /// Waits for `requests` more requests.
     pub fn wait(&self, requests: usize) {
-        let before = self.done();
-        let more = || Ok((self.done() >= before + requests).then_some(()));
+        let before = self.request_count();
+        let more = || Ok((self.request_count() >= before + requests).then_some(()));
         self.story.k8s.wait_for("the load", LIMIT, more).unwrap();
     }
 
     /// Stops the load and checks that its history is valid for etcd: no acknowledged write is lost, and every read got
     /// a response. Client wait times are printed, not checked.
-    pub fn end(mut self, meanwhile: &str) {
+    pub fn end(mut self, scenario: &str) {
         self.wait(50);
         drop(self.program.stdin.take());
-        let ended = self.program.wait().unwrap();
-        let output_file = fs::read_to_string(self.output_file.path()).unwrap();
-        let verdict = output_file.lines().next_back().unwrap_or_default();
-        assert!(ended.success(), "{meanwhile}: {verdict}");
-        println!("{meanwhile}: {verdict}");
+        let status = self.program.wait().unwrap();
+        let output = fs::read_to_string(self.output_file.path()).unwrap();
+        let verdict = output.lines().next_back().unwrap_or_default();
+        assert!(status.success(), "{scenario}: {verdict}");
+        println!("{scenario}: {verdict}");
     }
 }
 

@@ -4,27 +4,26 @@ use crate::kubernetes::operator::{LIMIT, NS, Story, cluster, text, uid};
 
 #[test]
 #[ignore = "about ten minutes: make full SHARD=operator-nodes"]
-fn members_outlive_their_nodes() {
+fn cluster_survives_node_crashes_and_partitions() {
     let story = Story::begin();
     // The operator and the tools stay on a node that never fails.
-    let first = r#"--set=nodeSelector.kubernetes\.io/hostname=node-1"#;
-    story.install(&[first], "nodeName: node-1");
+    let on_first_node = r#"--set=nodeSelector.kubernetes\.io/hostname=node-1"#;
+    story.install(&[on_first_node], "nodeName: node-1");
     let spec = "{replicas: 3, storage: {size: 1Gi, retain: {onReplace: 0s}}}";
     story.try_apply(&cluster("db", spec)).unwrap();
     story.wait_ready("db", 3);
-    story.lose_a_node_for_a_moment();
-    story.rotate_cas_with_a_member_down();
-    story.replace_a_leaked_ca();
-    story.cut_a_node_off();
+    story.crash_node_briefly();
+    story.rotate_cas_with_member_down();
+    story.replace_leaked_ca();
+    story.partition_node();
 }
 
 impl Story {
     /// The member that runs on a node.
     fn member_on(&self, node: &str) -> String {
         let pods = self.pods("db");
-        let mut pods = pods.iter();
-        let there = pods.find(|(_, pod)| pod["spec"]["nodeName"] == node);
-        let (pod, _) = there.unwrap_or_else(|| panic!("no member is on {node}"));
+        let found = pods.iter().find(|(_, pod)| pod["spec"]["nodeName"] == node);
+        let (pod, _) = found.unwrap_or_else(|| panic!("no member is on {node}"));
         pod.strip_suffix("-0").unwrap().to_owned()
     }
 
@@ -36,7 +35,7 @@ impl Story {
     }
 
     /// The node returns before its member is replaced.
-    fn lose_a_node_for_a_moment(&self) {
+    fn crash_node_briefly(&self) {
         let ids = self.member_ids("db");
         let load = self.load("db");
         load.wait(50);
@@ -51,7 +50,7 @@ impl Story {
 
     /// No member presents a certificate that another one does not trust. The member that is down lacks the new CA, so
     /// no certificate of that CA is used until it returns.
-    fn rotate_cas_with_a_member_down(&self) {
+    fn rotate_cas_with_member_down(&self) {
         self.k8s.crash_node(2).unwrap();
         self.wait_members(2);
         let load = self.load("db");
@@ -65,6 +64,7 @@ impl Story {
         load.wait(500);
         assert_eq!(stage("peerCA"), "Announcing");
         assert_eq!(stage("clientCA"), "Announcing");
+
         load.renew("db");
         self.typed("docs/kubernetes/tls.md", "cairn.dev/clients-trust", &[]);
         self.k8s.return_node(2).unwrap();
@@ -78,7 +78,7 @@ impl Story {
     }
 
     /// A few minutes later, all certificates of the leaked CA are rejected, including client certificates.
-    fn replace_a_leaked_ca(&self) {
+    fn replace_leaked_ca(&self) {
         let old = self
             .copy_client_files("db")
             .join(" ")
@@ -99,7 +99,7 @@ impl Story {
 
     /// The partitioned member keeps running, and is replaced on another node. When its node returns, it learns that it
     /// was removed.
-    fn cut_a_node_off(&self) {
+    fn partition_node(&self) {
         self.patch("db", r#"{"spec":{"repair":{"unreachableTimeout":"20s"}}}"#);
         let old = self.member_on("node-3");
         let load = self.load("db");
@@ -113,6 +113,7 @@ impl Story {
             let mut voters = members.filter(|member| member["role"] != "None");
             status["readyReplicas"] == 3 && !voters.any(|member| member["name"] == old.as_str())
         });
+
         load.wait(50);
         self.k8s.join_node(3).unwrap();
         self.k8s
@@ -123,10 +124,11 @@ impl Story {
             .unwrap();
         self.wait_ready("db", 3);
         load.end("a node is cut off, and its member replaced");
-        let own = uid(&self.object("db"));
+
+        let cluster_uid = uid(&self.object("db"));
         self.k8s
             .wait_for("the old disk to go", LIMIT, || {
-                Ok((self.claims(&own) == 3).then_some(()))
+                Ok((self.count_pvcs(&cluster_uid) == 3).then_some(()))
             })
             .unwrap();
     }

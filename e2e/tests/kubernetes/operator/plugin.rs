@@ -18,7 +18,7 @@ const CONFIRM_AND_WAIT: (&str, &str) = ("--wait", "--yes --wait --timeout=8m");
 
 #[test]
 #[ignore = "about eight minutes: make full SHARD=operator-plugin"]
-fn the_plugin_operates_a_cluster() {
+fn plugin_operates_cluster() {
     let story = Story::begin();
     story.install(&[], "");
     let spec = json!({
@@ -27,15 +27,15 @@ fn the_plugin_operates_a_cluster() {
         "backup": { "volume": { "size": "10Gi" } },
     });
     story.try_apply(&cluster("db", &spec.to_string())).unwrap();
-    story.install_the_plugin();
+    story.install_plugin();
     story.wait_ready("db", 3);
     story.run_etcdctl_by_plugin();
     story.wait_condition("db", "BackupHealthy", "True");
     story.inspect_by_plugin();
-    story.refuse_wrong_commands();
-    story.change_nothing_in_dry_runs();
+    story.refuse_invalid_commands();
+    story.assert_dry_runs_change_nothing();
     story.report_by_plugin();
-    story.defragment_and_move_the_leader_by_plugin();
+    story.defragment_and_move_leader_by_plugin();
     story.fence_by_plugin();
     story.restart_and_replace_by_plugin();
     story.restore_by_plugin();
@@ -65,7 +65,7 @@ impl Story {
     }
 
     /// What the plugin can change: the cluster's spec and annotations, and the requests that are not scheduled.
-    fn requests(&self) -> Value {
+    fn changeable_state(&self) -> Value {
         let cluster = self.object("db");
         let kinds = "etcdbackups,etcdrestores";
         let objects = self.k8s.get(&[kinds, "--namespace", NS]).unwrap();
@@ -91,7 +91,7 @@ impl Story {
         self.etcdctl("db", &["get", "greeting", "--print-value-only"])
     }
 
-    fn install_the_plugin(&self) {
+    fn install_plugin(&self) {
         for name in ["kubectl-cairn", "kubectl_complete-cairn"] {
             let link = self.k8s.folder().join("bin").join(name);
             symlink(programs().join("cairn-operator"), link).unwrap();
@@ -101,7 +101,10 @@ impl Story {
     }
 
     fn run_etcdctl_by_plugin(&self) {
-        assert_eq!(self.typed("docs/kubernetes/kubectl.md", "put greeting", &[]), "OK\n");
+        assert_eq!(
+            self.typed("docs/kubernetes/kubectl.md", "put greeting", &[]),
+            "OK\n"
+        );
         assert_eq!(self.greeting(), "hello\n");
         let table = self.typed("docs/kubernetes/kubectl.md", "--in-pod", &[]);
         assert_contains(&table, &["db-0-0", "db-1-0", "db-2-0"]);
@@ -140,6 +143,7 @@ impl Story {
         assert_contains(&ready, &["Ready=True"]);
         let reason = self.typed("docs/kubernetes/kubectl.md", "explain QuorumLost", &[]);
         assert_contains(&reason, &["What to do: "]);
+
         for (words, candidate) in [
             ("hib", "hibernate\t"),
             ("status -n prod ''", "db\n"),
@@ -150,8 +154,8 @@ impl Story {
         }
     }
 
-    fn refuse_wrong_commands(&self) {
-        let before = self.requests();
+    fn refuse_invalid_commands(&self) {
+        let before = self.changeable_state();
         for (arguments, message) in [
             ("status bd -n prod", "EtcdClusters there: db"),
             ("restart db -n default", "add -n prod"),
@@ -169,11 +173,12 @@ impl Story {
             assert!(!output.ok, "{arguments}: {output:?}");
             assert_contains(&output.stderr, &[message]);
         }
-        assert_eq!(self.requests(), before);
+        assert_eq!(self.changeable_state(), before);
     }
 
-    fn change_nothing_in_dry_runs(&self) {
-        let (before, leader) = (self.requests(), self.live_leader());
+    fn assert_dry_runs_change_nothing(&self) {
+        let before = self.changeable_state();
+        let leader = self.live_leader();
         for (arguments, output) in [
             ("restart db --wait --dry-run", "cairn.dev/restart"),
             ("replace db db-1 --dry-run", "cairn.dev/replace"),
@@ -189,10 +194,17 @@ impl Story {
             assert_contains(&self.plugin(arguments), &[output]);
         }
         let moment = now();
-        let own = [("2026-12-24T18:00:00Z", moment.as_str())];
-        let manifest = self.typed("docs/kubernetes/kubectl.md", "restore db --time", &own);
+        let replacements = [("2026-12-24T18:00:00Z", moment.as_str())];
+        let manifest = self.typed(
+            "docs/kubernetes/kubectl.md",
+            "restore db --time",
+            &replacements,
+        );
         assert_contains(&manifest, &["kind: EtcdRestore"]);
-        assert_eq!((self.requests(), self.live_leader()), (before, leader));
+        assert_eq!(
+            (self.changeable_state(), self.live_leader()),
+            (before, leader)
+        );
         assert_eq!(self.greeting(), "hello\n");
     }
 
@@ -217,13 +229,17 @@ impl Story {
         }
     }
 
-    fn defragment_and_move_the_leader_by_plugin(&self) {
+    fn defragment_and_move_leader_by_plugin(&self) {
         self.typed("docs/kubernetes/kubectl.md", "defrag db", &[WAIT]);
         let defrag = &self.status("db")["defrag"];
         assert_eq!(defrag["history"][0]["cause"], "Annotation", "{defrag}");
         let leader = self.live_leader();
         let follower = if leader == "db-1" { "db-2" } else { "db-1" };
-        self.typed("docs/kubernetes/kubectl.md", "move-leader", &[("db-1", follower)]);
+        self.typed(
+            "docs/kubernetes/kubectl.md",
+            "move-leader",
+            &[("db-1", follower)],
+        );
         assert_eq!(self.live_leader(), follower);
     }
 
@@ -293,22 +309,28 @@ impl Story {
                 NS,
                 "--wait=false",
             ];
-            self.k8s.must(&delete).unwrap();
+            self.k8s.kubectl_ok(&delete).unwrap();
         }
+
         self.wait_status("db", "the lost quorum", LIMIT, |status| {
             status["phase"] == "QuorumLost"
         });
         let explained = self.plugin("explain db");
         assert_contains(&explained, &["Stalled=True (QuorumLost", "What to do: "]);
-        let before = self.requests();
+        let before = self.changeable_state();
         assert_contains(
             &self.plugin("recover db --dry-run"),
             &["cairn.dev/recover-quorum"],
         );
         let unconfirmed = self.try_typed("docs/kubernetes/kubectl.md", "recover db", &[]);
         assert_contains(&unconfirmed.stderr, &["ARE LOST", "Add --yes"]);
-        assert_eq!(self.requests(), before);
-        let recovered = self.typed("docs/kubernetes/kubectl.md", "recover db", &[CONFIRM_AND_WAIT]);
+        assert_eq!(self.changeable_state(), before);
+
+        let recovered = self.typed(
+            "docs/kubernetes/kubectl.md",
+            "recover db",
+            &[CONFIRM_AND_WAIT],
+        );
         assert_contains(&recovered, &[&format!("recovery from {} ", members[0])]);
         assert_eq!(self.greeting(), "hello\n");
         self.wait_ready("db", 3);
@@ -322,13 +344,13 @@ impl Story {
         });
         assert_contains(&self.plugin("status db"), &["Rotation: step Announcing"]);
         self.typed("docs/kubernetes/kubectl.md", "--skip-wait", &[]);
-        let own = [("--leaked peer", "--leaked peer --yes")];
-        self.typed("docs/kubernetes/kubectl.md", "--leaked", &own);
+        let replacements = [("--leaked peer", "--leaked peer --yes")];
+        self.typed("docs/kubernetes/kubectl.md", "--leaked", &replacements);
         let cluster = self.object("db");
         let annotations = &cluster["metadata"]["annotations"];
         let next = &cluster["status"]["tls"]["clientCA"]["next"];
         assert_eq!(&annotations["cairn.dev/clients-trust"], next);
-        let named = text(&annotations["cairn.dev/leaked-ca"]);
-        assert!(named.starts_with("peer CA "), "{annotations}");
+        let leaked_ca = text(&annotations["cairn.dev/leaked-ca"]);
+        assert!(leaked_ca.starts_with("peer CA "), "{annotations}");
     }
 }

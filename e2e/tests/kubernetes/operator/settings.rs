@@ -16,20 +16,20 @@ fn user_mistakes_are_reported_and_recoverable() {
                 repair: {diskGrace: 5s}, etcd: {quotaBackendBytes: 16Mi}}";
     story.try_apply(&cluster("db", spec)).unwrap();
     story.wait_ready("db", 3);
-    story.halt_a_failing_update();
-    story.fill_the_database();
-    story.raise_a_false_alarm();
-    story.damage_a_disk();
-    story.move_the_wal();
+    story.halt_failing_update();
+    story.fill_database();
+    story.raise_false_corruption_alarm();
+    story.damage_disk();
+    story.move_wal_to_own_volume();
     story.change_to_tls();
-    story.use_the_types_of_kubernetes();
+    story.set_kubernetes_fields();
     story.bring_own_certificates();
 }
 
 impl Story {
     /// The first updated member does not start, and the others are not updated. An image with a known digest is pulled
     /// by that digest.
-    fn halt_a_failing_update(&self) {
+    fn halt_failing_update(&self) {
         let before = self.pods("db");
         let load = self.load("db");
         let digest = format!("sha256:{}", "0".repeat(64));
@@ -42,15 +42,15 @@ impl Story {
         self.patch("db", r#"{"spec":{"image":null}}"#);
         self.wait_ready("db", 3);
         let now = self.pods("db");
-        let same = before
+        let unchanged = before
             .iter()
             .filter(|(name, pod)| now.get(*name).map(uid) == Some(uid(pod)));
-        assert_eq!(same.count(), 2, "the others were not left alone");
+        assert_eq!(unchanged.count(), 2, "the others were not left alone");
         load.end("a change is halted and undone");
     }
 
     /// Overwrites one key until its history fills the database. The space is reclaimed automatically.
-    fn fill_the_database(&self) {
+    fn fill_database(&self) {
         let flags = self.copy_client_files("db").join(" ");
         let output = self.shell(&format!(
             "for i in $(seq 60); do head -c 1000000 /dev/urandom | base64 -w 0 | head -c 1000000 | \
@@ -64,7 +64,7 @@ impl Story {
     }
 
     /// The alarm means that a member's keys differ from the others'. Here all are equal, so the alarm is disarmed.
-    fn raise_a_false_alarm(&self) {
+    fn raise_false_corruption_alarm(&self) {
         let member = self.member_ids("db").into_iter().next().unwrap();
         let member = u64::from_str_radix(&member, 16).unwrap();
         let body = format!(r#"{{"action":"ACTIVATE","memberID":"{member}","alarm":"CORRUPT"}}"#);
@@ -77,19 +77,19 @@ impl Story {
 
     /// The server reports the damage when it starts. In manual repair mode, the condition names the annotation that
     /// replaces the member.
-    fn damage_a_disk(&self) {
+    fn damage_disk(&self) {
         self.patch("db", r#"{"spec":{"repair":{"mode":"Manual"}}}"#);
-        let damaged_member = self.a_follower("db");
-        let path = self.disk_of(&damaged_member);
+        let damaged_member = self.any_follower("db");
+        let path = self.volume_path(&damaged_member);
         let load = self.load("db");
-        let spoil =
+        let corrupt_script =
             format!("for f in $(find {path} -name 'MANIFEST-*'); do echo spoilt > $f; done");
-        let done = self.k8s.exec(&["sh", "-c", &spoil]).unwrap();
-        assert!(done.ok, "{}", done.stderr);
+        let output = self.k8s.exec(&["sh", "-c", &corrupt_script]).unwrap();
+        assert!(output.ok, "{}", output.stderr);
         self.restart(&damaged_member);
         let message = self.wait_condition("db", "Stalled", "True");
-        let asked = format!("cairn.dev/replace={damaged_member}");
-        assert!(message.contains(&asked), "{message}");
+        let annotation = format!("cairn.dev/replace={damaged_member}");
+        assert!(message.contains(&annotation), "{message}");
         self.typed(
             "docs/kubernetes/configuration.md",
             "cairn.dev/replace",
@@ -100,9 +100,10 @@ impl Story {
     }
 
     /// Each member gets a second PVC. Then one of these is emptied, and Kubernetes deletes it with its data PVC.
-    fn move_the_wal(&self) {
+    fn move_wal_to_own_volume(&self) {
         let refused = self.try_apply(&cluster("small", "{storage: {wal: {size: 100Mi}}}"));
         assert!(refused.unwrap_err().contains("at least 1Gi"));
+
         let before: Vec<String> = self.pods("db").into_keys().collect();
         let load = self.load("db");
         let spec = json!({ "spec": {
@@ -123,18 +124,20 @@ impl Story {
             .wait_for("new members", 3 * LIMIT, replaced)
             .unwrap();
         self.wait_ready("db", 3);
-        let member = self.a_follower("db");
-        let claim = format!("{member}-wal");
-        let (data, wal) = (self.disk_of(&member), self.disk_of(&claim));
+
+        let member = self.any_follower("db");
+        let wal_pvc = format!("{member}-wal");
+        let data = self.volume_path(&member);
+        let wal = self.volume_path(&wal_pvc);
         let empty =
             format!("ls {wal}/wal/*.wal && test ! -e {data}/data/member/wal && rm -r {wal}/wal");
-        let done = self.k8s.exec(&["sh", "-c", &empty]).unwrap();
-        assert!(done.ok, "{}", done.stderr);
+        let output = self.k8s.exec(&["sh", "-c", &empty]).unwrap();
+        assert!(output.ok, "{}", output.stderr);
         self.restart(&member);
         let deleted = || {
             Ok(self
                 .k8s
-                .get(&["pvc", &claim, "-n", NS])
+                .get(&["pvc", &wal_pvc, "-n", NS])
                 .is_err()
                 .then_some(()))
         };
@@ -156,18 +159,19 @@ impl Story {
     }
 
     /// Fields that the operator passes on to Kubernetes, which has rules of its own for them.
-    fn use_the_types_of_kubernetes(&self) {
+    fn set_kubernetes_fields(&self) {
         let labelled = |selector: &str| {
             let kinds = "statefulset,service,configmap,secret,pdb,networkpolicy,pod";
             let selector = format!("cairn.dev/cluster=db,{selector}");
-            let words = ["get", kinds, "-n", NS, "-l", &selector, "-o", "name"];
-            self.k8s.must(&words).unwrap()
+            let arguments = ["get", kinds, "-n", NS, "-l", &selector, "-o", "name"];
+            self.k8s.kubectl_ok(&arguments).unwrap()
         };
         let wait_for_none = |selector: &str| {
             let none = || Ok(labelled(selector).is_empty().then_some(()));
             self.k8s.wait_for(selector, LIMIT, none).unwrap();
             self.wait_ready("db", 3);
         };
+
         let service = || self.k8s.get(&["service", "db-client", "-n", NS]).unwrap();
         let spec = json!({ "spec": {
             "commonLabels": { "team": "shop" },
@@ -190,6 +194,7 @@ impl Story {
                 "externalTrafficPolicy": "Local",
             } },
         } });
+
         self.patch("db", &spec.to_string());
         wait_for_none("team!=shop");
         assert_eq!(service()["spec"]["loadBalancerClass"], "example.com/none");
@@ -220,29 +225,33 @@ impl Story {
             "own",
             vec!["*.own-peer.prod.svc", "own-client.prod.svc"],
         );
-        self.secret("own-ca", folder, &[("ca.crt", "ca.crt")]);
-        self.secret(
+
+        self.apply_secret("own-ca", folder, &[("ca.crt", "ca.crt")]);
+        self.apply_secret(
             "own-root",
             folder,
             &[("tls.crt", "root.crt"), ("tls.key", "root.key")],
         );
-        self.secret(
+        self.apply_secret(
             "own-server",
             folder,
             &[("tls.crt", "wrong.crt"), ("tls.key", "wrong.key")],
         );
+
         let spec = "{replicas: 1, storage: {size: 1Gi}, tls: {client: {secretRef: \
                     {server: own-server, trustedCA: own-ca, operatorClient: own-root}}}}";
         self.try_apply(&cluster("own", spec)).unwrap();
         let message = self.wait_condition("own", "TLSReady", "False");
         assert!(message.contains("own-client.prod.svc"), "{message}");
         assert!(self.pods("own").is_empty());
-        self.secret(
+
+        self.apply_secret(
             "own-server",
             folder,
             &[("tls.crt", "right.crt"), ("tls.key", "right.key")],
         );
         self.wait_ready("own", 1);
+
         let mut etcdctl = self.k8s.program("etcdctl");
         etcdctl.arg("--endpoints=https://own-client.prod.svc:2379");
         for (flag, file) in [
@@ -257,7 +266,7 @@ impl Story {
     }
 
     /// Creates or updates a Secret from files.
-    fn secret(&self, name: &str, folder: &Path, files: &[(&str, &str)]) {
+    fn apply_secret(&self, name: &str, folder: &Path, files: &[(&str, &str)]) {
         let files = files.iter().map(|(key, file)| {
             let content = fs::read_to_string(folder.join(file)).unwrap();
             ((*key).to_owned(), Value::String(content))

@@ -19,53 +19,53 @@ use crate::kubernetes::operator::{
 const LEASE: [&str; 3] = ["lease", "cairn-operator", OPERATOR_NS];
 
 #[test]
-fn a_cluster_is_made_used_and_deleted_on_a_real_kubernetes() {
+fn cluster_is_installed_used_and_uninstalled() {
     let story = Story::begin();
     story.install(&[], "");
-    story.refuse_what_cannot_work();
-    story.ask_for_users();
+    story.reject_invalid_specs();
+    story.declare_users();
     story.create_and_use();
-    story.look_at_it();
+    story.inspect_cluster();
     story.log_in_as_users();
-    story.lose_the_leaders_pod_while_writing();
+    story.delete_leader_pod_under_load();
     story.uninstall();
 }
 
 #[test]
 #[ignore = "ten minutes: make full SHARD=operator-story"]
-fn a_cluster_lives_on_a_real_kubernetes() {
+fn cluster_survives_full_life_cycle() {
     let story = Story::begin();
     story.install(&[], "");
-    story.refuse_what_cannot_work();
+    story.reject_invalid_specs();
     story.create_and_use();
-    story.look_at_it();
-    story.use_it_from_outside();
-    story.one_operator_leads_and_hands_over();
-    story.upgrade_the_operator_and_go_back();
-    story.say_why_a_member_does_not_start();
-    story.lose_the_leaders_pod_while_writing();
-    story.wipe_the_status();
-    story.defragment_while_writing();
-    story.ask_for_new_cas();
-    story.change_a_setting_while_writing();
-    story.drain_the_leader_s_node();
-    story.report_a_foreign_member();
-    story.grow_while_the_operator_dies();
-    story.shrink_while_writing();
-    story.renew_certificates_without_a_restart();
-    story.lose_a_disk();
-    story.fence_the_leader_while_writing();
-    story.lose_all_pods_at_once();
+    story.inspect_cluster();
+    story.connect_by_port_forward();
+    story.hand_over_operator_lease();
+    story.upgrade_and_roll_back_operator();
+    story.report_member_start_failure();
+    story.delete_leader_pod_under_load();
+    story.wipe_status();
+    story.defragment_under_load();
+    story.start_ca_rotation();
+    story.change_setting_under_load();
+    story.drain_leader_node();
+    story.report_foreign_member();
+    story.scale_out_with_operator_kills();
+    story.scale_in_under_load();
+    story.renew_certificates_without_restart();
+    story.wipe_member_volume();
+    story.fence_leader_under_load();
+    story.delete_all_pods_at_once();
     story.hibernate_and_resume();
-    story.delete_and_take_over_the_data();
-    story.leave_tls_while_writing();
-    story.refuse_an_older_crd();
+    story.delete_and_adopt_volumes();
+    story.disable_tls_under_load();
+    story.refuse_outdated_crd();
     story.uninstall();
 }
 
 impl Story {
     /// The API server itself rejects invalid specs, with a reason.
-    fn refuse_what_cannot_work(&self) {
+    fn reject_invalid_specs(&self) {
         for (spec, reason) in [
             ("{replicas: 2}", "replicas is odd"),
             ("{replicas: 11}", "should be less than or equal to 9"),
@@ -96,11 +96,12 @@ impl Story {
 
     /// Creates the cluster with the cluster chart.
     fn create_and_use(&self) {
-        let own = [("replicas=3", "replicas=1"), ("REGISTRY", "cairn.test")];
-        self.typed("docs/start/kubernetes.md", "helm install db", &own);
+        let replacements = [("replicas=3", "replicas=1"), ("REGISTRY", "cairn.test")];
+        self.typed("docs/start/kubernetes.md", "helm install db", &replacements);
         self.typed("docs/start/kubernetes.md", "--for=condition=Ready", &[]);
         self.wait_ready("db", 1);
         self.etcdctl("db", &["put", "greeting", "hello"]);
+
         // Scale from one to three members. An even number is rejected.
         let even = [("replicas=5", "replicas=2")];
         let even = self.try_typed("docs/kubernetes/configuration.md", "scale etcd/db", &even);
@@ -114,12 +115,15 @@ impl Story {
         );
         let list = self.etcdctl("db", &["member", "list"]);
         assert_eq!(list.lines().count(), 3, "{list}");
+
         let budget = self.k8s.get(&["pdb", "db", "--namespace", NS]).unwrap();
         assert_eq!(budget["spec"]["minAvailable"], 2);
         // A node that runs out of memory first evicts pods without requests.
         let pods = self.pods("db");
-        let classes = pods.values().map(|pod| text(&pod["status"]["qosClass"]));
-        let classes: BTreeSet<String> = classes.collect();
+        let classes: BTreeSet<String> = pods
+            .values()
+            .map(|pod| text(&pod["status"]["qosClass"]))
+            .collect();
         assert_eq!(classes, ["Burstable".to_owned()].into());
         // Members run on different nodes.
         let nodes: BTreeSet<String> = pods
@@ -127,19 +131,20 @@ impl Story {
             .map(|pod| text(&pod["spec"]["nodeName"]))
             .collect();
         assert_eq!(nodes.len(), 3, "{nodes:?}");
+
         // A pod writes, reads and deletes a key, and helm shows its log.
         for tested in [
             self.try_typed("docs/start/kubernetes.md", "helm test cairn-operator", &[]),
             self.try_typed("docs/start/kubernetes.md", "helm test db", &[]),
         ] {
             let passed = tested.ok && tested.stdout.contains("Phase:          Succeeded");
-            let done = "put a key, read it back and deleted it";
-            assert!(passed && tested.stderr.contains(done), "{tested:?}");
+            let success_text = "put a key, read it back and deleted it";
+            assert!(passed && tested.stderr.contains(success_text), "{tested:?}");
         }
     }
 
     /// Runs the inspection commands of the documentation.
-    fn look_at_it(&self) {
+    fn inspect_cluster(&self) {
         let fields = self.typed("docs/kubernetes/configuration.md", "kubectl explain", &[]);
         assert!(fields.contains("maintenanceWindows"), "{fields}");
         let shown = self.typed("docs/start/kubernetes.md", "get etcd db", &[]);
@@ -157,7 +162,7 @@ impl Story {
     }
 
     /// Connects through the API server, with the files of the client Secret.
-    fn use_it_from_outside(&self) {
+    fn connect_by_port_forward(&self) {
         self.typed("docs/kubernetes/tls.md", "get secret db-client-tls", &[]);
         // This Kubernetes has its own store on etcd's port.
         let port = [
@@ -174,18 +179,18 @@ impl Story {
 
     /// Only the operator that holds the Lease reconciles. On termination it releases the Lease, and another one takes
     /// over.
-    fn one_operator_leads_and_hands_over(&self) {
-        let held = self.k8s.get(&LEASE).unwrap();
-        let leader = text(&held["spec"]["holderIdentity"]);
+    fn hand_over_operator_lease(&self) {
+        let lease_before = self.k8s.get(&LEASE).unwrap();
+        let leader = text(&lease_before["spec"]["holderIdentity"]);
         let pods = self.operator_pods();
         assert_eq!(pods.len(), 2, "{pods:?}");
         assert!(pods.contains_key(&leader), "{leader} leads: {pods:?}");
         for name in pods.keys() {
             let metrics = self.operator_metrics(name);
-            let works = metrics.contains("cairn_operator_reconciles_total{");
-            let leads = metrics.contains("cairn_operator_leader 1\n");
+            let reconciles = metrics.contains("cairn_operator_reconciles_total{");
+            let is_leader = metrics.contains("cairn_operator_leader 1\n");
             assert_eq!(
-                (leads, works),
+                (is_leader, reconciles),
                 (name == &leader, name == &leader),
                 "{metrics}"
             );
@@ -197,25 +202,26 @@ impl Story {
             assert_eq!(changes.count() > 0, name == &leader, "{name}: {metrics}");
         }
 
-        let holders = Watch::holders(&self.k8s);
+        let holders = LeaseWatch::holders(&self.k8s);
         self.k8s
             .wait_for("the lease to be watched", LIMIT, || {
                 Ok(holders.seen().contains(&leader).then_some(()))
             })
             .unwrap();
         self.k8s
-            .must(&["delete", "pod", &leader, OPERATOR_NS, "--wait=false"])
+            .kubectl_ok(&["delete", "pod", &leader, OPERATOR_NS, "--wait=false"])
             .unwrap();
         let label = r#"{"spec":{"services":{"client":{"labels":{"handed":"over"}}}}}"#;
         self.patch("db", label);
         let next = self
             .k8s
             .wait_for("another operator to take the lease", LIMIT, || {
-                let held = self.k8s.get(&LEASE)?;
-                let holder = text(&held["spec"]["holderIdentity"]);
+                let lease_before = self.k8s.get(&LEASE)?;
+                let holder = text(&lease_before["spec"]["holderIdentity"]);
                 Ok((holder != leader && !holder.is_empty()).then_some(holder))
             })
             .unwrap();
+
         // The Lease was released and did not expire: it had no holder between the two.
         self.k8s
             .wait_for("the watch to see it", LIMIT, || {
@@ -229,9 +235,14 @@ impl Story {
             seen.windows(3).any(|three| three == released),
             "the Lease was not released: {seen:?}"
         );
-        let now = self.k8s.get(&LEASE).unwrap();
-        let turns = |lease: &Value| lease["spec"]["leaseTransitions"].as_i64().unwrap();
-        assert_eq!(turns(&now), turns(&held) + 1, "{now}");
+        let lease_after = self.k8s.get(&LEASE).unwrap();
+        let transitions = |lease: &Value| lease["spec"]["leaseTransitions"].as_i64().unwrap();
+        assert_eq!(
+            transitions(&lease_after),
+            transitions(&lease_before) + 1,
+            "{lease_after}"
+        );
+
         self.k8s
             .wait_for("the new leader to go on", LIMIT, || {
                 let service = self.k8s.get(&["service", "db-client", "--namespace", NS])?;
@@ -244,42 +255,42 @@ impl Story {
     }
 
     /// Neither restarts a member.
-    fn upgrade_the_operator_and_go_back(&self) {
+    fn upgrade_and_roll_back_operator(&self) {
         let before = self.pods("db");
-        let noted = || {
+        let deployed_annotation = || {
             let deployment = ["deployment", "cairn-operator", OPERATOR_NS];
-            let seen = self.k8s.get(&deployment).unwrap();
-            text(&seen["spec"]["template"]["metadata"]["annotations"]["turn"])
+            let object = self.k8s.get(&deployment).unwrap();
+            text(&object["spec"]["template"]["metadata"]["annotations"]["turn"])
         };
         let next = [("--wait", "--wait --set=podAnnotations.turn=next")];
         self.typed("docs/kubernetes/upgrade.md", "helm upgrade", &next);
-        assert_eq!(noted(), "next");
+        assert_eq!(deployed_annotation(), "next");
         self.typed("docs/kubernetes/upgrade.md", "helm rollback", &[]);
-        assert_eq!(noted(), "");
+        assert_eq!(deployed_annotation(), "");
         let rollout = ["rollout", "status", "deployment/cairn-operator"];
         let rollout = [&rollout[..], &[OPERATOR_NS, "--timeout=4m"]].concat();
-        self.k8s.must(&rollout).unwrap();
+        self.k8s.kubectl_ok(&rollout).unwrap();
         self.wait_ready("db", 3);
         self.assert_not_restarted(&before);
     }
 
     /// An unknown flag and an invalid value: the condition contains the server's own error.
-    fn say_why_a_member_does_not_start(&self) {
-        let wait_for_message = |own| {
+    fn report_member_start_failure(&self) {
+        let wait_for_message = |server_error| {
             let message = self.wait_condition("typo", "Stalled", "True");
-            for word in ["typo-0", own, "spec.etcd.extraArgs"] {
-                assert!(message.contains(word), "no {word:?} in: {message}");
+            for expected in ["typo-0", server_error, "spec.etcd.extraArgs"] {
+                assert!(message.contains(expected), "no {expected:?} in: {message}");
             }
         };
         wait_for_message("not defined: -frobnicate");
-        let outside =
+        let out_of_range =
             r#"{"spec":{"etcd":{"extraArgs":[{"name":"compact-hash-check-time","value":"0s"}]}}}"#;
-        self.patch("typo", outside);
+        self.patch("typo", out_of_range);
         wait_for_message("--compact-hash-check-time must be >0");
         self.patch("typo", r#"{"spec":{"etcd":{"extraArgs":[]}}}"#);
         self.wait_ready("typo", 1);
         self.k8s
-            .must(&["delete", "etcd", "typo", "--namespace", NS])
+            .kubectl_ok(&["delete", "etcd", "typo", "--namespace", NS])
             .unwrap();
         self.wait_no_pods("typo");
     }
@@ -287,7 +298,7 @@ impl Story {
     /// Starts a CA rotation that runs during the following chapters, and is checked later. Programs with etcd's Go
     /// client have already read `ca.crt`, and never read it again. Nothing is compacted from here on: a watch without
     /// events resumes from its start revision, also on etcd, and would be canceled.
-    fn ask_for_new_cas(&self) {
+    fn start_ca_rotation(&self) {
         let flags = self
             .copy_client_files("db")
             .join(" ")
@@ -303,14 +314,14 @@ impl Story {
 
     /// Members have since been restarted and have new CAs. Clients that read their files only once must have missed
     /// nothing.
-    fn keep_clients_that_read_their_files_once(&self) {
+    fn assert_old_clients_stay_connected(&self) {
         let message = self.wait_condition("db", "TLSReady", "True");
         let ca = self.status("db")["tls"]["clientCA"].clone();
         assert_eq!(ca["rotation"], "Announcing", "{ca}");
-        for (word, what) in [("next", "CA"), ("waitsForClientsUntil", "time")] {
-            let word = text(&ca[word]);
+        for (field, what) in [("next", "CA"), ("waitsForClientsUntil", "time")] {
+            let value = text(&ca[field]);
             assert!(
-                !word.is_empty() && message.contains(&word),
+                !value.is_empty() && message.contains(&value),
                 "{what}: {message}"
             );
         }
@@ -318,6 +329,7 @@ impl Story {
             let outdated = &status["tls"]["clientCA"]["outdatedClients"];
             text(&outdated["names"][0]).starts_with("client at ")
         });
+
         self.etcdctl("db", &["put", "once/seen", "everything"]);
         let seen = || self.shell("cat /tmp/once/seen");
         self.k8s
@@ -326,34 +338,40 @@ impl Story {
             })
             .unwrap_or_else(|error| panic!("{error}:\n{}", seen()));
         let lease = self.shell("cat /tmp/once/lease");
-        let left = self.etcdctl("db", &["lease", "timetolive", lease.trim()]);
-        assert!(left.contains("granted with TTL(120s)"), "{left}");
+        let time_to_live = self.etcdctl("db", &["lease", "timetolive", lease.trim()]);
+        assert!(
+            time_to_live.contains("granted with TTL(120s)"),
+            "{time_to_live}"
+        );
         self.shell("kill $(pidof etcdctl)");
     }
 
     /// Once a user confirms that all clients trust the new CA, members present its certificates, including a name that
     /// the spec adds. Members reload the files without a restart.
-    fn renew_certificates_without_a_restart(&self) {
-        self.keep_clients_that_read_their_files_once();
+    fn renew_certificates_without_restart(&self) {
+        self.assert_old_clients_stay_connected();
         self.typed("docs/kubernetes/tls.md", "cairn.dev/clients-trust", &[]);
         let before = self.pods("db");
         let patch = r#"{"spec":{"tls":{"client":{"extraSANs":["db.example.com"]}}}}"#;
         self.patch("db", patch);
-        let noted = |pods: &BTreeMap<String, Value>| -> BTreeMap<String, String> {
-            let note = |pod: &Value| {
-                let notes = &pod["metadata"]["annotations"];
-                text(&notes["cairn.dev/certificates-shown"])
+
+        let certificates_of = |pods: &BTreeMap<String, Value>| -> BTreeMap<String, String> {
+            let annotation = |pod: &Value| {
+                let annotations = &pod["metadata"]["annotations"];
+                text(&annotations["cairn.dev/certificates-shown"])
             };
             pods.iter()
-                .map(|(name, pod)| (name.clone(), note(pod)))
+                .map(|(name, pod)| (name.clone(), annotation(pod)))
                 .collect()
         };
-        let old = noted(&before);
+        let old = certificates_of(&before);
         self.k8s
             .wait_for("all members to show new certificates", 2 * LIMIT, || {
                 let status = self.status("db")["tls"].clone();
-                let new = noted(&self.pods("db"));
-                let changed = new.iter().all(|(name, note)| old.get(name) != Some(note));
+                let new = certificates_of(&self.pods("db"));
+                let changed = new
+                    .iter()
+                    .all(|(name, annotation)| old.get(name) != Some(annotation));
                 let settled = status["clientCA"]["rotation"] == "Retiring"
                     && status["peerCA"]["rotation"].is_null();
                 Ok((changed && settled).then_some(()))
@@ -365,13 +383,13 @@ impl Story {
     }
 
     /// Disrupts the leader's pod under load. The members keep their IDs, and no other pod is restarted.
-    fn disturb_the_leader(&self, what: &str, disturb: impl Fn(&str, &Load<'_>)) {
+    fn disrupt_leader(&self, what: &str, disrupt: impl Fn(&str, &Load<'_>)) {
         let before = self.pods("db");
         let ids = self.member_ids("db");
         let load = self.load("db");
         load.wait(50);
         let leader = text(&self.status("db")["leader"]);
-        disturb(&leader, &load);
+        disrupt(&leader, &load);
         self.wait_ready("db", 3);
         load.end(what);
         assert_eq!(self.member_ids("db"), ids, "the members changed");
@@ -381,12 +399,12 @@ impl Story {
         }
     }
 
-    fn lose_the_leaders_pod_while_writing(&self) {
-        self.disturb_the_leader("the leader's pod is deleted", |leader, _| {
+    fn delete_leader_pod_under_load(&self) {
+        self.disrupt_leader("the leader's pod is deleted", |leader, _| {
             let pod = format!("{leader}-0");
             let old = uid(&self.pods("db")[&pod]);
             self.k8s
-                .must(&["delete", "pod", &pod, "--namespace", NS, "--wait=false"])
+                .kubectl_ok(&["delete", "pod", &pod, "--namespace", NS, "--wait=false"])
                 .unwrap();
             self.k8s
                 .wait_for("the pod to come back", LIMIT, || {
@@ -399,12 +417,12 @@ impl Story {
     }
 
     /// The operator keeps no state of its own. Without its status, it does not bootstrap the cluster again.
-    fn wipe_the_status(&self) {
+    fn wipe_status(&self) {
         let before = self.pods("db");
         let id = text(&self.status("db")["clusterID"]);
         let ids = self.member_ids("db");
         self.k8s
-            .must(&[
+            .kubectl_ok(&[
                 "patch",
                 "etcd",
                 "db",
@@ -424,7 +442,7 @@ impl Story {
     }
 
     /// A requested defragmentation reclaims the space of deleted keys, without a restart.
-    fn defragment_while_writing(&self) {
+    fn defragment_under_load(&self) {
         let before = self.pods("db");
         let flags = self.copy_client_files("db").join(" ");
         self.shell(&format!(
@@ -436,31 +454,44 @@ impl Story {
         let status: Value = serde_json::from_str(&status).unwrap();
         let revision = status[0]["Status"]["header"]["revision"].to_string();
         self.etcdctl("db", &["compact", "--physical", &revision]);
+
         let load = self.load("db");
         load.wait(20);
-        self.typed("docs/kubernetes/configuration.md", "cairn.dev/defragment", &[]);
+        self.typed(
+            "docs/kubernetes/configuration.md",
+            "cairn.dev/defragment",
+            &[],
+        );
         let run = self
             .k8s
             .wait_for("the members to be defragmented", LIMIT, || {
                 let status = self.status("db");
                 let run = status["defrag"]["history"][0].clone();
                 Ok((!run.is_null()).then_some(run))
-            });
-        let run = run.unwrap();
+            })
+            .unwrap();
+
         let size = |field: &str| -> u64 {
-            let text = text(&run[field]);
-            text.strip_suffix("Mi").unwrap().parse().unwrap()
+            text(&run[field])
+                .strip_suffix("Mi")
+                .unwrap()
+                .parse()
+                .unwrap()
         };
         assert!(size("sizeBefore") >= 8 && size("sizeAfter") < 8, "{run}");
         assert!(run["message"].is_null(), "{run}");
         load.end("members are defragmented");
         // No alarm is active. The operator would have disarmed one itself.
-        self.typed("docs/troubleshooting/alerts.md", "etcdctl alarm disarm", &[]);
+        self.typed(
+            "docs/troubleshooting/alerts.md",
+            "etcdctl alarm disarm",
+            &[],
+        );
         self.assert_not_restarted(&before);
     }
 
     /// Each member is restarted once with the new settings, and writes continue. Deletion is refused meanwhile.
-    fn change_a_setting_while_writing(&self) {
+    fn change_setting_under_load(&self) {
         let before = self.pods("db");
         let load = self.load("db");
         load.wait(50);
@@ -480,6 +511,7 @@ impl Story {
             .unwrap();
         self.wait_ready("db", 3);
         load.end("a setting changes");
+
         for (name, pod) in self.pods("db") {
             assert_ne!(uid(&pod), uid(&before[&name]), "{name}");
             let spec = &pod["spec"];
@@ -487,6 +519,7 @@ impl Story {
             let spread = &spec["topologySpreadConstraints"][0]["topologyKey"];
             assert_eq!(spread, "topology.kubernetes.io/zone", "{spec}");
         }
+
         let refused = self.try_typed("docs/start/kubernetes.md", "delete etcd db", &[]);
         assert!(!refused.ok, "a protected cluster was deleted");
         let output = refused.stderr;
@@ -502,24 +535,25 @@ impl Story {
 
     /// Leadership is transferred before the eviction. One member may be evicted, but not a second one while the first
     /// is down.
-    fn drain_the_leader_s_node(&self) {
+    fn drain_leader_node(&self) {
         let pods = self.pods("db");
         let leader = text(&self.status("db")["leader"]);
         let pod = format!("{leader}-0");
         let node = |pod: &Value| text(&pod["spec"]["nodeName"]);
         let first = node(&pods[&pod]);
-        let second = pods.values().map(node).find(|node| *node != first);
-        let second = second.unwrap();
-        self.k8s.must(&["cordon", &first]).unwrap();
+        let second = pods.values().map(node).find(|node| *node != first).unwrap();
+
+        self.k8s.kubectl_ok(&["cordon", &first]).unwrap();
         self.wait_status("db", "the leadership transfer", LIMIT, |status| {
-            let now = text(&status["leader"]);
-            !now.is_empty() && now != leader
+            let new_leader = text(&status["leader"]);
+            !new_leader.is_empty() && new_leader != leader
         });
-        let there = self.pods("db").get(&pod).map(uid);
-        assert_eq!(there, Some(uid(&pods[&pod])), "{leader} was restarted");
+        let pod_uid = self.pods("db").get(&pod).map(uid);
+        assert_eq!(pod_uid, Some(uid(&pods[&pod])), "{leader} was restarted");
+
         let drain = |node: &str, limit: &str| {
             let selector = "--pod-selector=app.kubernetes.io/component=member";
-            let words = [
+            let arguments = [
                 "drain",
                 node,
                 selector,
@@ -527,7 +561,7 @@ impl Story {
                 "--delete-emptydir-data",
                 limit,
             ];
-            self.k8s.kubectl(&words).unwrap()
+            self.k8s.kubectl(&arguments).unwrap()
         };
         // The disk is local: the evicted member waits for its node.
         let drained = drain(&first, "--timeout=120s");
@@ -540,14 +574,15 @@ impl Story {
             refused.stderr
         );
         self.etcdctl("db", &["put", "drained", "yes"]);
+
         for node in [&first, &second] {
-            self.k8s.must(&["uncordon", node]).unwrap();
+            self.k8s.kubectl_ok(&["uncordon", node]).unwrap();
         }
         self.wait_ready("db", 3);
     }
 
     /// A user adds a foreign member to etcd's member list. The condition names it until it is removed.
-    fn report_a_foreign_member(&self) {
+    fn report_foreign_member(&self) {
         let ids = self.member_ids("db");
         let add = ["member", "add", "foreign", "--learner"];
         let add = [&add[..], &["--peer-urls=https://foreign:2380"]].concat();
@@ -559,11 +594,15 @@ impl Story {
         self.patch("db", label);
         let message = self.wait_condition("db", "Stalled", "True");
         assert!(message.contains(foreign), "{message}");
-        self.typed("docs/troubleshooting/conditions.md", "member remove", &[("ID", foreign)]);
+        self.typed(
+            "docs/troubleshooting/conditions.md",
+            "member remove",
+            &[("ID", foreign)],
+        );
         assert_eq!(self.member_ids("db"), ids);
     }
 
-    fn grow_while_the_operator_dies(&self) {
+    fn scale_out_with_operator_kills(&self) {
         self.typed("docs/kubernetes/configuration.md", "scale etcd/db", &[]);
         // The operator is killed repeatedly during the operation, and needs no memory of it.
         for members in [4, 5] {
@@ -573,7 +612,7 @@ impl Story {
                 })
                 .unwrap();
             self.k8s
-                .must(&[
+                .kubectl_ok(&[
                     "delete",
                     "pod",
                     OPERATOR_NS,
@@ -583,11 +622,16 @@ impl Story {
                 ])
                 .unwrap();
         }
+
         self.wait_ready("db", 5);
         let list = self.etcdctl("db", &["member", "list"]);
         assert_eq!(list.lines().count(), 5, "{list}");
         assert!(!list.contains(", true"), "a learner is left:\n{list}");
-        let hashes = self.typed("docs/troubleshooting/conditions.md", "etcdctl endpoint hashkv", &[]);
+        let hashes = self.typed(
+            "docs/troubleshooting/conditions.md",
+            "etcdctl endpoint hashkv",
+            &[],
+        );
         let all: Vec<&str> = hashes
             .lines()
             .map(|line| line.split(", ").nth(1).unwrap())
@@ -598,7 +642,7 @@ impl Story {
 
     /// Scales in from five to three members under load. No acknowledged write is lost, the remaining members are not
     /// restarted, and all objects of the removed members are deleted.
-    fn shrink_while_writing(&self) {
+    fn scale_in_under_load(&self) {
         let before = self.pods("db");
         let load = self.load("db");
         load.wait(50);
@@ -609,10 +653,10 @@ impl Story {
         let list = self.etcdctl("db", &["member", "list"]);
         assert_eq!(list.lines().count(), 3, "{list}");
         self.assert_not_restarted(&before);
-        let own = uid(&self.object("db"));
+        let cluster_uid = uid(&self.object("db"));
         self.k8s
             .wait_for("the PVCs of removed members to go", LIMIT, || {
-                Ok((self.claims(&own) == 3).then_some(()))
+                Ok((self.count_pvcs(&cluster_uid) == 3).then_some(()))
             })
             .unwrap();
         let budget = self.k8s.get(&["pdb", "db", "--namespace", NS]).unwrap();
@@ -620,14 +664,14 @@ impl Story {
     }
 
     /// A member whose volume is wiped does not bootstrap again. It is replaced, under load.
-    fn lose_a_disk(&self) {
+    fn wipe_member_volume(&self) {
         self.patch(
             "db",
             r#"{"spec":{"repair":{"diskGrace":"5s"},"storage":{"retain":{"onReplace":"0s"}}}}"#,
         );
         let before = self.pods("db");
-        let damaged_member = self.a_follower("db");
-        let path = self.disk_of(&damaged_member);
+        let damaged_member = self.any_follower("db");
+        let path = self.volume_path(&damaged_member);
         let load = self.load("db");
         load.wait(20);
         let wiped = self
@@ -641,19 +685,23 @@ impl Story {
         let after = self.pods("db");
         let new = after.keys().filter(|name| !before.contains_key(*name));
         assert_eq!((after.len(), new.count()), (3, 1), "{:?}", after.keys());
-        let own = uid(&self.object("db"));
+        let cluster_uid = uid(&self.object("db"));
         self.k8s
             .wait_for("the lost disk to go", LIMIT, || {
-                Ok((self.claims(&own) == 3).then_some(()))
+                Ok((self.count_pvcs(&cluster_uid) == 3).then_some(()))
             })
             .unwrap();
     }
 
     /// One member stays stopped for as long as it is fenced, and the others keep serving.
-    fn fence_the_leader_while_writing(&self) {
-        self.disturb_the_leader("the leader is fenced and comes back", |leader, load| {
+    fn fence_leader_under_load(&self) {
+        self.disrupt_leader("the leader is fenced and comes back", |leader, load| {
             let pod = format!("{leader}-0");
-            self.typed("docs/kubernetes/configuration.md", "cairn.dev/fence", &[("db-1", leader)]);
+            self.typed(
+                "docs/kubernetes/configuration.md",
+                "cairn.dev/fence",
+                &[("db-1", leader)],
+            );
             self.wait_status("db", "the fenced member to stop", LIMIT, |status| {
                 status["readyReplicas"] == 2 && !self.pods("db").contains_key(&pod)
             });
@@ -666,13 +714,13 @@ impl Story {
     }
 
     /// The cluster is unavailable for a while. Then it returns with the same identity and all acknowledged writes.
-    fn lose_all_pods_at_once(&self) {
+    fn delete_all_pods_at_once(&self) {
         let before = self.pods("db");
         let ids = self.member_ids("db");
-        let writer = self.write_on("db");
+        let writer = self.start_writer("db");
         let members = "--selector=cairn.dev/cluster=db,app.kubernetes.io/component=member";
         let delete = ["delete", "pod", "--namespace", NS, members, "--wait=false"];
-        self.k8s.must(&delete).unwrap();
+        self.k8s.kubectl_ok(&delete).unwrap();
         self.k8s
             .wait_for("all pods to come back", LIMIT, || {
                 let pods = self.pods("db");
@@ -691,57 +739,63 @@ impl Story {
     /// No pod runs until the cluster is resumed. Then it continues with its PVCs.
     fn hibernate_and_resume(&self) {
         let ids = self.member_ids("db");
-        let written = ["get", "--prefix", WRITTEN];
-        let before = self.etcdctl("db", &written);
+        let get_written = ["get", "--prefix", WRITTEN];
+        let before = self.etcdctl("db", &get_written);
         self.patch("db", r#"{"spec":{"hibernated":true}}"#);
         self.wait_status("db", "phase=Hibernated", LIMIT, |status| {
             status["phase"] == "Hibernated"
         });
         self.wait_no_pods("db");
-        assert_eq!(self.claims(&uid(&self.object("db"))), 3);
+        assert_eq!(self.count_pvcs(&uid(&self.object("db"))), 3);
         self.patch("db", r#"{"spec":{"hibernated":false}}"#);
         self.wait_status("db", "all members to be back", LIMIT, |status| {
             status["phase"] == "Running" && status["readyReplicas"] == 3
         });
         self.wait_ready("db", 3);
         assert_eq!(self.member_ids("db"), ids, "the members changed");
-        assert_eq!(self.etcdctl("db", &written), before);
+        assert_eq!(self.etcdctl("db", &get_written), before);
     }
 
     /// A new cluster with the same name does not bootstrap while the old PVCs exist. It adopts them once a user names
     /// their previous owner.
-    fn delete_and_take_over_the_data(&self) {
+    fn delete_and_adopt_volumes(&self) {
         self.etcdctl("db", &["put", "kept", "yes"]);
-        let (kept, ids) = (uid(&self.object("db")), self.member_ids("db"));
+        let old_uid = uid(&self.object("db"));
+        let ids = self.member_ids("db");
         self.k8s
             .helm(&["uninstall", "db", "--namespace", NS, "--wait"])
             .unwrap();
         self.wait_no_pods("db");
-        assert_eq!(self.claims(&kept), 3);
+        assert_eq!(self.count_pvcs(&old_uid), 3);
         let disks = self.typed("docs/start/kubernetes.md", "get pvc", &[]);
         assert_eq!(disks.matches("\ndb-").count(), 3, "{disks}");
         let yaml = cluster("db", "{replicas: 3, storage: {size: 8Gi}}");
         self.k8s.apply(&yaml).unwrap();
         let message = self.wait_condition("db", "Stalled", "True");
-        let adopt = format!("cairn.dev/adopt={kept}");
+        let adopt = format!("cairn.dev/adopt={old_uid}");
         assert!(message.contains(&adopt), "{message}");
         assert!(self.pods("db").is_empty());
-        self.typed("docs/kubernetes/configuration.md", "cairn.dev/adopt", &[("UID", &kept)]);
+        self.typed(
+            "docs/kubernetes/configuration.md",
+            "cairn.dev/adopt",
+            &[("UID", &old_uid)],
+        );
         self.wait_ready("db", 3);
         assert_eq!(self.member_ids("db"), ids, "the members changed");
         assert_eq!(
             self.etcdctl("db", &["get", "kept", "--print-value-only"]),
             "yes\n"
         );
-        assert_eq!(self.claims(&kept), 0);
+        assert_eq!(self.count_pvcs(&old_uid), 0);
     }
 
     /// Clients may use both TLS and plaintext until a user confirms that all of them have switched.
-    fn leave_tls_while_writing(&self) {
+    fn disable_tls_under_load(&self) {
         let load = self.load("db");
         self.patch("db", r#"{"spec":{"tls":{"enabled":false}}}"#);
         self.wait_tls("db", false, "ChangingOver");
         load.end("a cluster leaves TLS");
+
         let load = self.load("db");
         let plain = [("clients-moved=tls", "clients-moved=plain")];
         self.typed("docs/kubernetes/tls.md", "cairn.dev/clients-moved", &plain);
@@ -750,6 +804,7 @@ impl Story {
         load.end("plain clients only");
         let list = self.etcdctl("db", &["member", "list"]);
         assert!(!list.contains("https"), "{list}");
+
         let secrets = [
             "secret",
             "--namespace",
@@ -758,6 +813,7 @@ impl Story {
         ];
         let secrets = self.k8s.get(&secrets).unwrap();
         assert_eq!(secrets["items"], Value::Array(Vec::new()));
+
         self.typed("docs/start/kubernetes.md", "delete etcd db", &[]);
         self.wait_no_pods("db");
         self.k8s
@@ -770,27 +826,29 @@ impl Story {
     }
 
     /// With an outdated CRD, the operator logs an error and changes nothing. It continues once the CRD is updated.
-    fn refuse_an_older_crd(&self) {
+    fn refuse_outdated_crd(&self) {
         let crd = self.k8s.get(&["crd", CRD]).unwrap();
-        let own = text(&crd["metadata"]["annotations"][SCHEMA]);
+        let current_schema = text(&crd["metadata"]["annotations"][SCHEMA]);
         self.annotate_crd("0");
         self.k8s
-            .must(&["delete", "pod", OPERATOR_NS, OPERATOR_PODS])
+            .kubectl_ok(&["delete", "pod", OPERATOR_NS, OPERATOR_PODS])
             .unwrap();
         let yaml = cluster(
             "short",
             "{replicas: 1, storage: {size: 1Gi, retain: {onDelete: Delete}}}",
         );
         self.k8s.apply(&yaml).unwrap();
-        let refusal = format!("has schema 0 and this operator needs {own}");
+
+        let refusal = format!("has schema 0 and this operator needs {current_schema}");
         self.k8s
             .wait_for("both operators to refuse", LIMIT, || {
                 let pods = self.operator_pods();
                 let refused = pods.values().filter(|pod| {
                     let container = &pod["status"]["containerStatuses"][0];
                     ["state", "lastState"].iter().any(|state| {
-                        let ended = &container[*state]["terminated"];
-                        ended["exitCode"] == 1 && text(&ended["message"]).contains(&refusal)
+                        let termination = &container[*state]["terminated"];
+                        termination["exitCode"] == 1
+                            && text(&termination["message"]).contains(&refusal)
                     })
                 });
                 Ok((refused.count() == 2).then_some(()))
@@ -801,19 +859,19 @@ impl Story {
         let sets = self.k8s.get(&["statefulset", "--namespace", NS]).unwrap();
         assert_eq!(sets["items"], Value::Array(Vec::new()));
 
-        self.annotate_crd(&own);
+        self.annotate_crd(&current_schema);
         // Do not wait for the kubelet's restart back-off.
         self.k8s
-            .must(&["delete", "pod", OPERATOR_NS, OPERATOR_PODS])
+            .kubectl_ok(&["delete", "pod", OPERATOR_NS, OPERATOR_PODS])
             .unwrap();
         self.wait_ready("short", 1);
-        let gone = uid(&self.object("short"));
+        let deleted_uid = uid(&self.object("short"));
         self.k8s
-            .must(&["delete", "etcd", "short", "--namespace", NS])
+            .kubectl_ok(&["delete", "etcd", "short", "--namespace", NS])
             .unwrap();
         self.k8s
             .wait_for("the disks to go", LIMIT, || {
-                Ok((self.claims(&gone) == 0).then_some(()))
+                Ok((self.count_pvcs(&deleted_uid) == 0).then_some(()))
             })
             .unwrap();
     }
@@ -835,38 +893,39 @@ impl Story {
 }
 
 /// A kubectl watch that records each holder of the operator's Lease.
-struct Watch {
+struct LeaseWatch {
     kubectl: Child,
-    written: tempfile::NamedTempFile,
+    output_file: tempfile::NamedTempFile,
 }
 
-impl Watch {
+impl LeaseWatch {
     fn holders(k8s: &Kubernetes) -> Self {
-        let written = tempfile::NamedTempFile::new().unwrap();
+        let output_file = tempfile::NamedTempFile::new().unwrap();
         let holder = r#"--output=jsonpath=[{.spec.holderIdentity}]{"\n"}"#;
         let mut kubectl = k8s.program("kubectl");
         kubectl.arg("get").args(LEASE).args(["--watch", holder]);
         kubectl
             .stdin(Stdio::null())
-            .stdout(written.reopen().unwrap());
+            .stdout(output_file.reopen().unwrap());
         Self {
             kubectl: kubectl.spawn().unwrap(),
-            written,
+            output_file,
         }
     }
 
     /// All holders so far. An empty string means no holder.
     fn seen(&self) -> Vec<String> {
-        let text = fs::read_to_string(self.written.path()).unwrap();
-        let whole = text.lines().filter_map(|line| {
-            let holder = line.strip_prefix('[')?.strip_suffix(']')?;
-            Some(holder.to_owned())
-        });
-        whole.collect()
+        let text = fs::read_to_string(self.output_file.path()).unwrap();
+        text.lines()
+            .filter_map(|line| {
+                let holder = line.strip_prefix('[')?.strip_suffix(']')?;
+                Some(holder.to_owned())
+            })
+            .collect()
     }
 }
 
-impl Drop for Watch {
+impl Drop for LeaseWatch {
     fn drop(&mut self) {
         let _ = self.kubectl.kill();
         let _ = self.kubectl.wait();

@@ -11,46 +11,48 @@ use crate::kubernetes::operator::{LIMIT, NS, Story, TOOLS, cluster, text, uid};
 
 const PAGE: &str = "docs/kubernetes/users.md";
 /// The cluster of the gate's chapter, where the page has `db`.
-const GUARDED: &str = "guarded";
+const AUTH_CLUSTER: &str = "guarded";
 const DENIED: &str = "permission denied";
 const INVALID: &str = "invalid auth token";
 
 #[test]
 #[ignore = "five minutes: make full SHARD=operator-users"]
-fn authentication_is_enabled_on_a_running_cluster() {
+fn authentication_is_enabled_on_running_cluster() {
     let story = Story::begin();
     story.install(&[], "");
     let spec = "{replicas: 3, storage: {size: 1Gi}, tls: {client: {bundleGrace: 0s}}}";
     story.k8s.apply(&cluster("db", spec)).unwrap();
     story.wait_ready("db", 3);
-    story.enable_authentication_while_writing();
+    story.enable_authentication_under_load();
     story.add_and_change_issuers();
-    story.follow_a_new_ca();
-    story.delete_users_without_a_cluster();
+    story.follow_ca_rotation();
+    story.delete_users_of_hibernated_cluster();
 }
 
-fn assert_refused(output: &Output, words: &str) {
-    assert!(!output.ok && output.stderr.contains(words), "{output:?}");
+fn assert_refused(output: &Output, expected: &str) {
+    assert!(!output.ok && output.stderr.contains(expected), "{output:?}");
 }
 
 /// The chapters of the gate.
 impl Story {
     /// Creates the objects, users first. Their cluster starts while other chapters run.
-    pub fn ask_for_users(&self) {
+    pub fn declare_users(&self) {
         self.typed("docs/kubernetes/users.md", "create secret", &[]);
         let small = "replicas: 1\n  storage: {size: 1Gi, retain: {onDelete: Delete}}\n  audit: {}\n  \
                      clientLimits: {clients: [{name: analyst, storedBytes: 1Ki, keyPrefix: /reports/}]}";
-        for words in [
+        for marker in [
             "name: billing,",
             "name: analyst,",
             "name: reports,",
             "kind: EtcdCluster",
         ] {
-            let yaml = pages::yaml(PAGE, words).replace("replicas: 3", small);
-            let yaml = yaml.replace(": db", &format!(": {GUARDED}"));
+            let yaml = pages::yaml(PAGE, marker)
+                .replace("replicas: 3", small)
+                .replace(": db", &format!(": {AUTH_CLUSTER}"));
             self.k8s.apply(&yaml).unwrap();
         }
-        let pod = pages::yaml(PAGE, "kind: Pod").replace(": db", &format!(": {GUARDED}"));
+
+        let pod = pages::yaml(PAGE, "kind: Pod").replace(": db", &format!(": {AUTH_CLUSTER}"));
         let mut pod: Value = serde_saphyr::from_str(&pod).unwrap();
         let tools = self.k8s.get(&["pod", TOOLS, "--namespace", NS]).unwrap();
         for field in ["securityContext", "terminationGracePeriodSeconds"] {
@@ -60,27 +62,32 @@ impl Story {
             pod["spec"]["containers"][0][field] = tools["spec"]["containers"][0][field].clone();
         }
         self.k8s.apply(&pod.to_string()).unwrap();
+
         let root = pages::yaml(PAGE, "name: analyst,").replace("analyst,", "root,");
         let refused = self.try_apply(&root).unwrap_err();
         assert!(refused.contains("belongs to the operator"), "{refused}");
     }
 
     pub fn log_in_as_users(&self) {
-        let cluster = format!("etcd/{GUARDED}");
-        self.typed("docs/kubernetes/users.md", "etcduser/worker", &[("etcd/db", &cluster)]);
+        let cluster = format!("etcd/{AUTH_CLUSTER}");
+        self.typed(
+            "docs/kubernetes/users.md",
+            "etcduser/worker",
+            &[("etcd/db", &cluster)],
+        );
         for user in ["worker", "billing", "analyst"] {
             self.wait_user(user, "Applied");
         }
         let listed = self.typed("docs/kubernetes/users.md", "get etcdusers", &[]);
         let worker = "kubernetes:system:serviceaccount:prod:worker";
         assert!(listed.contains(worker), "{listed}");
-        let etcdctl = self.etcdctl_with(GUARDED, &format!("{GUARDED}-client-tls"));
+        let etcdctl = self.etcdctl_with(AUTH_CLUSTER, &format!("{AUTH_CLUSTER}-client-tls"));
         assert_refused(&self.run(&format!("{etcdctl} get /shop/greeting")), DENIED);
 
-        let audience = format!("{GUARDED}-client.{NS}.svc");
+        let audience = format!("{AUTH_CLUSTER}-client.{NS}.svc");
         self.log_in_with_tokens(&etcdctl, &audience);
-        self.rotate_a_password(&etcdctl);
-        let analyst = self.etcdctl_with(GUARDED, "analyst-tls");
+        self.rotate_password(&etcdctl);
+        let analyst = self.etcdctl_with(AUTH_CLUSTER, "analyst-tls");
         let read = self.run(&format!("{analyst} get /shop/greeting"));
         assert!(read.stdout.contains("hello"), "{read:?}");
         assert_refused(&self.run(&format!("{analyst} put /shop/a b")), DENIED);
@@ -88,8 +95,8 @@ impl Story {
 
         let large = format!("{analyst} put /reports/2026-11 {}", "a".repeat(2000));
         assert_refused(&self.run(&large), "limit");
-        let log = ["logs", "--namespace", NS, &format!("{GUARDED}-0-0")];
-        let log = self.k8s.must(&log).unwrap();
+        let log = ["logs", "--namespace", NS, &format!("{AUTH_CLUSTER}-0-0")];
+        let log = self.k8s.kubectl_ok(&log).unwrap();
         let is_record = |line: &str| line.contains(worker) && line.contains(r#""method":"Put""#);
         assert!(log.lines().any(is_record), "{log}");
 
@@ -98,7 +105,7 @@ impl Story {
         // The other objects go although their cluster went first.
         let delete = |what: &[&str]| {
             let command = [&["delete", "--namespace", NS, "--timeout=4m"], what].concat();
-            self.k8s.must(&command).unwrap()
+            self.k8s.kubectl_ok(&command).unwrap()
         };
         delete(&[&cluster, "pod/worker"]);
         delete(&["etcdusers,etcdroles", "--all"]);
@@ -111,15 +118,15 @@ impl Story {
             || self.put_with_token(etcdctl, audience),
             |put| put.ok,
         );
-        let of_db = self.put_with_token(etcdctl, "db-client.prod.svc");
-        assert_refused(&of_db, INVALID);
-        let with = |token: &str| {
+        let other_audience = self.put_with_token(etcdctl, "db-client.prod.svc");
+        assert_refused(&other_audience, INVALID);
+        let put_as = |token: &str| {
             let token = format!("$(kubectl --namespace {NS} create token {token})");
             self.run(&format!("{etcdctl} --auth-jwt-token {token} put /shop/a b"))
         };
         // The first is for the API server. The second has no user.
-        assert_refused(&with("worker"), INVALID);
-        assert!(!with(&format!("default --audience {audience}")).ok);
+        assert_refused(&put_as("worker"), INVALID);
+        assert!(!put_as(&format!("default --audience {audience}")).ok);
 
         self.k8s.wait_pod(NS, "worker", LIMIT).unwrap();
         let in_pod = |command: &str| {
@@ -134,10 +141,10 @@ impl Story {
         assert_refused(&in_pod("put /other a"), DENIED);
     }
 
-    fn rotate_a_password(&self, etcdctl: &str) {
+    fn rotate_password(&self, etcdctl: &str) {
         let log_in = |password: &str| {
-            let own = [("etcdctl", etcdctl), ("$PASSWORD", password)];
-            self.try_typed("docs/kubernetes/users.md", "--user billing", &own)
+            let replacements = [("etcdctl", etcdctl), ("$PASSWORD", password)];
+            self.try_typed("docs/kubernetes/users.md", "--user billing", &replacements)
         };
         let password = || String::from_utf8(self.secret_file("billing-password", "password"));
         let old = password().unwrap();
@@ -162,8 +169,9 @@ impl Story {
 
 /// The chapters on a running cluster.
 impl Story {
-    fn enable_authentication_while_writing(&self) {
-        let (pods, load) = (self.pods("db"), self.load("db"));
+    fn enable_authentication_under_load(&self) {
+        let pods = self.pods("db");
+        let load = self.load("db");
         self.k8s.apply(&pages::yaml(PAGE, "name: client,")).unwrap();
         self.wait_user("client", "AuthenticationOff");
         load.wait(20);
@@ -200,7 +208,10 @@ impl Story {
         self.wait_output("a login", || put("db-client.prod.svc"), |put| put.ok);
 
         // Members must accept the whole file, or they would keep the old audience.
-        let keys = self.k8s.must(&["get", "--raw", "/openid/v1/jwks"]).unwrap();
+        let keys = self
+            .k8s
+            .kubectl_ok(&["get", "--raw", "/openid/v1/jwks"])
+            .unwrap();
         let ca = String::from_utf8(self.secret_file("db-client-tls", "ca.crt")).unwrap();
         let issuers = json!([
             { "name": "company", "url": "https://login.invalid", "audiences": ["cairn"], "jwks": keys,
@@ -221,9 +232,13 @@ impl Story {
             || put("db-client.prod.svc"),
             is_refused,
         );
+
         // The same holds for the limits, with all fields of the page.
-        let mut spec: Value =
-            serde_saphyr::from_str(&pages::yaml("docs/kubernetes/configuration.md", "clientLimits:")).unwrap();
+        let mut spec: Value = serde_saphyr::from_str(&pages::yaml(
+            "docs/kubernetes/configuration.md",
+            "clientLimits:",
+        ))
+        .unwrap();
         let clients = spec["spec"]["clientLimits"]["clients"]
             .as_array_mut()
             .unwrap();
@@ -233,6 +248,7 @@ impl Story {
         self.wait_output("the limit", grant, |grant| {
             grant.stderr.contains("limit of 0 leases")
         });
+
         self.wait_user("ann", "Applied");
         let user = self.etcdctl("db", &["user", "get", "company:ann@example.com"]);
         assert!(user.contains("reports"), "{user}");
@@ -240,7 +256,7 @@ impl Story {
         self.assert_not_restarted(&pods);
     }
 
-    fn follow_a_new_ca(&self) {
+    fn follow_ca_rotation(&self) {
         self.k8s
             .apply(&pages::yaml(PAGE, "name: analyst,"))
             .unwrap();
@@ -248,8 +264,11 @@ impl Story {
         let old = self.secret_file("analyst-tls", "ca.crt");
         self.annotate("db", "cairn.dev/rotate-ca=now");
         let followed = self.k8s.wait_for("the new CA bundle", LIMIT, || {
-            let own = self.secret_file("analyst-tls", "ca.crt");
-            Ok((own != old && own == self.secret_file("db-client-tls", "ca.crt")).then_some(()))
+            let bundle = self.secret_file("analyst-tls", "ca.crt");
+            Ok(
+                (bundle != old && bundle == self.secret_file("db-client-tls", "ca.crt"))
+                    .then_some(()),
+            )
         });
         followed.unwrap();
         let read = || {
@@ -259,7 +278,7 @@ impl Story {
         self.wait_output("a login", read, |read| read.stdout.contains("hello"));
     }
 
-    fn delete_users_without_a_cluster(&self) {
+    fn delete_users_of_hibernated_cluster(&self) {
         self.patch("db", r#"{"spec":{"hibernated":true}}"#);
         self.wait_no_pods("db");
         let delete = [
@@ -270,10 +289,10 @@ impl Story {
             "ann",
             "--wait=false",
         ];
-        self.k8s.must(&delete).unwrap();
+        self.k8s.kubectl_ok(&delete).unwrap();
         self.wait_user("ann", "ClusterUnavailable");
         let delete = ["delete", "namespace", NS, "--timeout=4m"];
-        self.k8s.must(&delete).unwrap();
+        self.k8s.kubectl_ok(&delete).unwrap();
     }
 }
 
@@ -283,11 +302,16 @@ impl Story {
         self.k8s.script(script).unwrap()
     }
 
-    fn wait_output(&self, what: &str, run: impl Fn() -> Output, is_so: impl Fn(&Output) -> bool) {
+    fn wait_output(
+        &self,
+        what: &str,
+        run: impl Fn() -> Output,
+        condition: impl Fn(&Output) -> bool,
+    ) {
         let mut last = None;
-        let found = self
-            .k8s
-            .wait_for(what, LIMIT, || Ok(is_so(last.insert(run())).then_some(())));
+        let found = self.k8s.wait_for(what, LIMIT, || {
+            Ok(condition(last.insert(run())).then_some(()))
+        });
         found.unwrap_or_else(|error| panic!("{error:#}\n{last:?}\n{}", self.operator_log()));
     }
 
@@ -327,7 +351,7 @@ impl Story {
     }
 
     fn put_with_token(&self, etcdctl: &str, audience: &str) -> Output {
-        let own = [("etcdctl", etcdctl), ("db-client.prod.svc", audience)];
-        self.try_typed("docs/kubernetes/users.md", "create token", &own)
+        let replacements = [("etcdctl", etcdctl), ("db-client.prod.svc", audience)];
+        self.try_typed("docs/kubernetes/users.md", "create token", &replacements)
     }
 }

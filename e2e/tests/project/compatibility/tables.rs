@@ -3,23 +3,23 @@
 /// A test: its file or folder in a group of `e2e/tests`, and its function.
 pub(crate) type Test = (&'static str, &'static str);
 
-const DIFFERENTIAL: Test = ("differential", "cairn_answers_as_etcd_does");
-const AUTH: Test = ("auth", "users_and_roles_are_as_in_etcd");
-const MEMBERS: Test = ("membership", "members_come_and_go");
+const DIFFERENTIAL: Test = ("differential", "random_requests_match_etcd");
+const AUTH: Test = ("auth", "users_and_roles_behave_as_in_etcd");
+const MEMBERS: Test = ("membership", "member_is_added_and_leader_removed");
 const LOCKS: Test = ("locks", "locks_are_acquired_and_released_in_turn");
 const LEADERS: Test = ("locks", "leaders_are_elected_in_turn");
-const REST: Test = ("rest", "requests_are_answered_as_etcd_answers_them");
-const REST_STREAMS: Test = ("rest", "streams_are_lines_as_they_come");
-const REST_LOCKS: Test = ("rest", "locks_and_leads_over_rest_are_as_with_etcd");
-const REST_FIELDS: Test = ("rest", "what_differs_by_itself_has_the_same_fields");
-const ENDPOINTS: Test = ("rest", "endpoints_are_as_etcds");
-const SUITE: Test = ("etcd_suite", "etcds_own_tests_pass");
+const REST: Test = ("rest", "json_requests_match_etcd");
+const REST_STREAMS: Test = ("rest", "watch_stream_sends_each_event_as_line");
+const REST_LOCKS: Test = ("rest", "locks_and_elections_match_etcd");
+const REST_FIELDS: Test = ("rest", "varying_responses_have_same_fields");
+const ENDPOINTS: Test = ("rest", "probe_endpoints_match_etcd");
+const SUITE: Test = ("etcd_suite", "etcd_client_suite_passes");
 
 /// A method or a whole service, and the test that covers it. A method's own row comes first.
 pub(crate) const RPCS: &[(&str, Test)] = &[
     (
         "etcdserverpb.KV.RangeStream",
-        ("range_stream", "pieces_add_up_to_what_etcd_sends"),
+        ("range_stream", "merged_chunks_match_etcd"),
     ),
     ("etcdserverpb.KV", DIFFERENTIAL),
     ("etcdserverpb.Watch", DIFFERENTIAL),
@@ -27,37 +27,34 @@ pub(crate) const RPCS: &[(&str, Test)] = &[
     ("etcdserverpb.Cluster", MEMBERS),
     (
         "etcdserverpb.Maintenance.Alarm",
-        ("quota", "alarms_by_hand_do_what_etcds_do"),
+        ("quota", "manual_alarms_match_etcd"),
     ),
     ("etcdserverpb.Maintenance.Status", SUITE),
     (
         "etcdserverpb.Maintenance.Defragment",
-        (
-            "quota",
-            "a_full_store_says_what_etcds_says_and_is_made_room_in",
-        ),
+        ("quota", "full_store_refuses_and_recovers_like_etcd"),
     ),
     (
         "etcdserverpb.Maintenance.Hash",
-        ("hash", "the_hash_of_the_whole_state_is_etcds"),
+        ("hash", "state_hash_matches_etcd"),
     ),
     ("etcdserverpb.Maintenance.HashKV", DIFFERENTIAL),
     (
         "etcdserverpb.Maintenance.Snapshot",
-        ("snapshots", "a_snapshot_is_a_file_that_etcds_tools_take"),
+        ("snapshots", "snapshot_works_with_etcd_tools"),
     ),
     (
         "etcdserverpb.Maintenance.MoveLeader",
-        ("etcdctl", "three_members_are_reported_alike"),
+        ("etcdctl", "three_member_output_matches_etcd"),
     ),
     (
         "etcdserverpb.Maintenance.Downgrade",
-        ("downgrade", "the_job_is_begun_and_called_off_as_in_etcd"),
+        ("downgrade", "downgrade_enable_and_cancel_match_etcd"),
     ),
     ("etcdserverpb.Auth", AUTH),
     (
         "grpc.health.v1.Health",
-        ("differential", "health_is_reported_as_by_etcd"),
+        ("differential", "health_service_matches_etcd"),
     ),
     ("v3lockpb.Lock", LOCKS),
     (
@@ -73,11 +70,11 @@ pub(crate) const PATHS: &[(&str, Test)] = &[
     ("/v3/lease/keepalive", REST_STREAMS),
     (
         "/v3/maintenance/snapshot",
-        ("rest", "a_snapshot_is_lines_of_blobs"),
+        ("rest", "snapshot_streams_lines_of_blobs"),
     ),
     (
         "/v3/auth/authenticate",
-        ("rest", "a_token_in_the_header_makes_a_user"),
+        ("rest", "authorization_header_authenticates_user"),
     ),
     ("/v3/lock/", REST_LOCKS),
     ("/v3/election/", REST_LOCKS),
@@ -93,23 +90,23 @@ pub(crate) const ENDPOINT_TESTS: &[(&str, Test)] = &[
     ("/livez", ENDPOINTS),
     ("/readyz", ENDPOINTS),
     ("/version", ENDPOINTS),
-    (
-        "/metrics",
-        ("metrics", "names_types_labels_and_counts_are_etcds"),
-    ),
+    ("/metrics", ("metrics", "families_and_counts_match_etcd")),
     (
         "/debug/clients",
         ("tls", "connected_clients_are_listed_with_their_ca"),
     ),
-    ("/debug/vars", ("rest", "the_variables_are_there")),
+    ("/debug/vars", ("rest", "debug_vars_match_etcd")),
     (
         "/debug/pprof/profile",
-        ("rest", "a_cpu_profile_can_be_taken"),
+        ("rest", "cpu_profile_is_readable_by_pprof"),
     ),
-    ("/debug/pprof/heap", ("rest", "heap_profiles_can_be_taken")),
+    (
+        "/debug/pprof/heap",
+        ("rest", "heap_profiles_are_readable_by_pprof"),
+    ),
     (
         "/debug/pprof/allocs",
-        ("rest", "heap_profiles_can_be_taken"),
+        ("rest", "heap_profiles_are_readable_by_pprof"),
     ),
 ];
 
@@ -117,38 +114,35 @@ pub(crate) const ENDPOINT_TESTS: &[(&str, Test)] = &[
 pub(crate) const COMMANDS: &[(&str, Test)] = &[
     (
         "gateway start",
-        (
-            "tcp_gateway",
-            "clients_go_round_a_member_that_died_until_it_is_back",
-        ),
+        ("tcp_gateway", "clients_avoid_dead_member_until_it_returns"),
     ),
     (
         "grpc-proxy start",
-        ("grpc_proxy", "commands_say_the_same_through_either"),
+        ("grpc_proxy", "etcdctl_output_matches_etcd_proxy"),
     ),
-    ("get", ("key_commands", "get_prints_as_etcdctl_does")),
-    ("put", ("key_commands", "put_and_del_print_as_etcdctl_does")),
-    ("del", ("key_commands", "put_and_del_print_as_etcdctl_does")),
-    ("watch", ("key_commands", "watch_prints_as_etcdctl_does")),
+    ("get", ("key_commands", "get_output_matches_etcdctl")),
+    (
+        "put",
+        ("key_commands", "put_and_del_output_matches_etcdctl"),
+    ),
+    (
+        "del",
+        ("key_commands", "put_and_del_output_matches_etcdctl"),
+    ),
+    ("watch", ("key_commands", "watch_output_matches_etcdctl")),
     (
         "snapshot save",
-        (
-            "snapshot_files",
-            "files_are_saved_and_described_as_by_etcds_tools",
-        ),
+        ("snapshot_files", "save_and_status_match_etcd_tools"),
     ),
     (
         "snapshot status",
-        (
-            "snapshot_files",
-            "files_are_saved_and_described_as_by_etcds_tools",
-        ),
+        ("snapshot_files", "save_and_status_match_etcd_tools"),
     ),
     (
         "snapshot restore",
         (
             "snapshot_files",
-            "a_restored_cluster_goes_on_where_no_client_has_been",
+            "restore_with_revision_bump_cancels_old_watchers",
         ),
     ),
 ];
@@ -165,26 +159,26 @@ pub(crate) const CLIENTS: &[(&str, Test)] = &[
     ("Rust: etcd-client", ("libraries", "rust")),
     (
         "etcdctl, every command (but `check`, which only measures)",
-        ("etcdctl", "one_script_says_the_same_on_both"),
+        ("etcdctl", "script_output_matches_etcd"),
     ),
     (
         "etcdctl, every format",
-        ("etcdctl", "every_command_says_the_same_in_every_format"),
+        ("etcdctl", "output_matches_etcd_in_every_format"),
     ),
     (
         "etcdutl: snapshots",
-        ("snapshots", "a_snapshot_is_a_file_that_etcds_tools_take"),
+        ("snapshots", "snapshot_works_with_etcd_tools"),
     ),
     ("etcd's own client suite", SUITE),
     (
         "etcd's monitoring mixin",
-        ("metrics", "the_mixin_finds_all_that_it_asks_for"),
+        ("metrics", "mixin_series_all_exist"),
     ),
     (
         "Kubernetes: kube-apiserver",
-        ("store", "everyday_life_on_three_nodes"),
+        ("store", "kubernetes_runs_workloads_on_cairn"),
     ),
 ];
 
 /// The test of all metrics.
-pub(crate) const METRICS: Test = ("metrics", "names_types_labels_and_counts_are_etcds");
+pub(crate) const METRICS: Test = ("metrics", "families_and_counts_match_etcd");

@@ -27,17 +27,17 @@ pub const END_HEADERS: u8 = 4;
 
 /// Settings by their numbers.
 pub const MAX_CONCURRENT_STREAMS: u16 = 3;
-const INITIAL_WINDOW: u16 = 4;
+const INITIAL_WINDOW_SIZE: u16 = 4;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The largest window.
-const WINDOW: u32 = u32::MAX >> 1;
+const MAX_WINDOW: u32 = u32::MAX >> 1;
 /// The initial window of every connection.
-const FIRST_WINDOW: u32 = 65_535;
+const DEFAULT_WINDOW: u32 = 65_535;
 /// Bytes read at once.
 const READ_BYTES: usize = 64 << 10;
 /// How long anything may take on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A received frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,9 +50,9 @@ pub struct Frame {
 
 impl Frame {
     /// The value of a setting, if this frame has it.
-    pub fn setting(&self, of: u16) -> Option<u32> {
+    pub fn setting(&self, id: u16) -> Option<u32> {
         let mut settings = self.payload.chunks(6).filter(|_| self.kind == SETTINGS);
-        let found = settings.find(|setting| setting[..2] == of.to_be_bytes())?;
+        let found = settings.find(|setting| setting[..2] == id.to_be_bytes())?;
         Some(u32::from_be_bytes(found[2..].try_into().unwrap()))
     }
 }
@@ -68,7 +68,7 @@ impl Raw {
         let stream = match url.split_once("://").unwrap() {
             ("unix", path) => Either::Right(UnixStream::connect(path).await.unwrap()),
             (_, address) => {
-                let stream = timeout(LIMIT, TcpStream::connect(address)).await.unwrap();
+                let stream = timeout(TIMEOUT, TcpStream::connect(address)).await.unwrap();
                 Either::Left(stream.unwrap())
             }
         };
@@ -81,11 +81,11 @@ impl Raw {
     pub async fn connect(url: &str, window: u32) -> Self {
         let mut raw = Self::silent(url).await;
         let mut settings = BytesMut::new();
-        settings.put_u16(INITIAL_WINDOW);
+        settings.put_u16(INITIAL_WINDOW_SIZE);
         settings.put_u32(window);
         let mut opening = PREFACE.to_vec();
         opening.extend(frame(SETTINGS, 0, 0, &settings));
-        let more = (WINDOW - FIRST_WINDOW).to_be_bytes();
+        let more = (MAX_WINDOW - DEFAULT_WINDOW).to_be_bytes();
         opening.extend(frame(WINDOW_UPDATE, 0, 0, &more));
         raw.send(&opening).await.unwrap();
         raw
@@ -93,12 +93,12 @@ impl Raw {
 
     /// The same with a window that fits whole responses.
     pub async fn open(url: &str) -> Self {
-        Self::connect(url, WINDOW).await
+        Self::connect(url, MAX_WINDOW).await
     }
 
     /// Sends bytes. An error means that the server has closed the connection or does not read.
     pub async fn send(&mut self, bytes: &[u8]) -> std::io::Result<()> {
-        match timeout(LIMIT, self.stream.write_all(bytes)).await {
+        match timeout(TIMEOUT, self.stream.write_all(bytes)).await {
             Ok(sent) => sent,
             Err(_) => Err(std::io::ErrorKind::TimedOut.into()),
         }
@@ -114,8 +114,10 @@ impl Raw {
     /// The next frame; `None` when the server has closed the connection.
     pub async fn next(&mut self) -> Option<Frame> {
         let mut head = [0; 9];
-        let read = timeout(LIMIT, self.stream.read_exact(&mut head)).await;
-        read.expect("a server that says something or leaves").ok()?;
+        let read = timeout(TIMEOUT, self.stream.read_exact(&mut head)).await;
+        read.expect("a frame or a close in time").ok()?;
+
+        // The head of a frame: 3 bytes of length, the type, the flags, and 4 bytes of stream ID.
         let [a, b, c, kind, flags, stream @ ..] = head;
         let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
         self.stream.read_exact(&mut payload).await.ok()?;

@@ -17,7 +17,7 @@ use crate::security::hostile::frames::{
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// One more early ping than Go's server tolerates.
-const TOO_MANY: usize = 4;
+const TOO_MANY_PINGS: usize = 4;
 
 /// Sends pings, each after the previous acknowledgement. Returns the server's last frame if it disconnects.
 async fn ping(raw: &mut Raw, times: usize, pause: Duration) -> Option<Frame> {
@@ -32,7 +32,7 @@ async fn ping(raw: &mut Raw, times: usize, pause: Duration) -> Option<Frame> {
                 }
                 Some(frame) if frame.kind == PING && frame.flags == ACK => break,
                 Some(_) => {}
-                None => panic!("left without a word"),
+                None => panic!("the server closed the connection without GOAWAY"),
             }
         }
         tokio::time::sleep(pause).await;
@@ -56,28 +56,29 @@ async fn watch(raw: &mut Raw) {
 }
 
 #[tokio::test]
-async fn too_many_pings_close_the_connection_as_in_etcd() {
-    let mut seen = Vec::new();
+async fn too_many_pings_close_connection_like_etcd() {
+    let mut outcomes = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
-        let patient = Server::start(kind, folder.path(), &["--grpc-keepalive-min-time=1ms"]);
-        let mut left = Vec::new();
+        let lenient = Server::start(kind, folder.path(), &["--grpc-keepalive-min-time=1ms"]);
+        let mut goaways = Vec::new();
         // Without an active call, frequent pings are not allowed, whatever the flag says.
-        let mut raw = Raw::open(patient.url()).await;
-        left.push(ping(&mut raw, TOO_MANY + 1, Duration::from_millis(10)).await);
-        let mut raw = Raw::open(patient.url()).await;
+        let mut raw = Raw::open(lenient.url()).await;
+        goaways.push(ping(&mut raw, TOO_MANY_PINGS + 1, Duration::from_millis(10)).await);
+        let mut raw = Raw::open(lenient.url()).await;
         watch(&mut raw).await;
-        left.push(ping(&mut raw, 3 * TOO_MANY, Duration::from_millis(10)).await);
-        drop(patient);
+        goaways.push(ping(&mut raw, 3 * TOO_MANY_PINGS, Duration::from_millis(10)).await);
+        drop(lenient);
+
         let folder = tempfile::tempdir().unwrap();
         let strict = Server::start(kind, folder.path(), &[]);
         let mut raw = Raw::open(strict.url()).await;
         watch(&mut raw).await;
-        left.push(ping(&mut raw, TOO_MANY, Duration::ZERO).await);
-        left.push(ping(&mut raw, 1, Duration::ZERO).await);
-        seen.push(left);
+        goaways.push(ping(&mut raw, TOO_MANY_PINGS, Duration::ZERO).await);
+        goaways.push(ping(&mut raw, 1, Duration::ZERO).await);
+        outcomes.push(goaways);
     }
-    let [etcd, cairn] = &seen[..] else {
+    let [etcd, cairn] = &outcomes[..] else {
         panic!("two servers")
     };
     println!("{cairn:?}");
@@ -85,8 +86,8 @@ async fn too_many_pings_close_the_connection_as_in_etcd() {
 }
 
 #[tokio::test]
-async fn silent_clients_and_more_streams_than_allowed_are_met_as_by_etcd() {
-    let mut seen = Vec::new();
+async fn keepalive_and_stream_limit_match_etcd() {
+    let mut outcomes = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let flags = [
@@ -96,9 +97,12 @@ async fn silent_clients_and_more_streams_than_allowed_are_met_as_by_etcd() {
         ];
         let server = Server::start(kind, folder.path(), &flags);
         let mut silent = Raw::open(server.url()).await;
-        let streams = silent.next_of(SETTINGS).await.unwrap();
-        let streams = streams.setting(MAX_CONCURRENT_STREAMS);
-        let asked = silent.next_of(PING).await.is_some();
+        let streams = silent
+            .next_of(SETTINGS)
+            .await
+            .unwrap()
+            .setting(MAX_CONCURRENT_STREAMS);
+        let was_pinged = silent.next_of(PING).await.is_some();
         // This client answers no ping.
         silent.until_left().await;
         let mut greedy = Raw::open(server.url()).await;
@@ -106,15 +110,15 @@ async fn silent_clients_and_more_streams_than_allowed_are_met_as_by_etcd() {
             greedy.send(&call(stream, WATCH)).await.unwrap();
         }
         let refused = greedy.next_of(RST_STREAM).await.unwrap();
-        seen.push((streams, asked, refused.stream, refused.payload));
+        outcomes.push((streams, was_pinged, refused.stream, refused.payload));
     }
-    println!("{:?}", seen[1]);
-    assert_eq!(seen[1], seen[0]);
-    assert_eq!(seen[1].0, Some(2));
+    println!("{:?}", outcomes[1]);
+    assert_eq!(outcomes[1], outcomes[0]);
+    assert_eq!(outcomes[1].0, Some(2));
 }
 
 #[tokio::test]
-async fn idle_http_connections_are_kept_as_by_etcd() {
+async fn idle_http_connection_stays_open_like_etcd() {
     let kept = [Kind::Etcd, Kind::Cairn].map(async |kind| {
         let folder = tempfile::tempdir().unwrap();
         let server = Server::start(kind, folder.path(), &[]);
@@ -125,12 +129,12 @@ async fn idle_http_connections_are_kept_as_by_etcd() {
             tokio::time::sleep(Duration::from_secs(pause)).await;
             let request = b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n";
             stream.write_all(request).await.unwrap();
-            let mut answer = [0; 1000];
-            let length = stream.read(&mut answer).await.unwrap();
-            let answer = String::from_utf8_lossy(&answer[..length]);
+            let mut response = [0; 1000];
+            let length = stream.read(&mut response).await.unwrap();
+            let response = String::from_utf8_lossy(&response[..length]);
             assert!(
-                answer.starts_with("HTTP/1.1 200"),
-                "{kind:?} after {pause} s: {answer}"
+                response.starts_with("HTTP/1.1 200"),
+                "{kind:?} after {pause} s: {response}"
             );
         }
     });

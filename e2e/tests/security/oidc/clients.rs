@@ -14,31 +14,32 @@ use proto::etcdserverpb::{
 use serde_json::{Value, json};
 
 use super::{
-    INVALID, ROOT, Site, etcdctl,
+    Fixture, INVALID_TOKEN_ERROR, ROOT, etcdctl,
     issuer::{AUDIENCE, Issuer, refusals, unsigned},
     request, with_token,
 };
 use crate::clients::libraries::run;
 
 #[test]
-fn etcdctl_has_the_permissions_of_the_tokens_user() {
-    let site = Site::start("rsa", &[], &[]);
-    let (server, token) = (&site.server, site.issuer.token("app"));
-    ok(site.put(&token));
+fn token_grants_permissions_of_its_user() {
+    let fixture = Fixture::start("rsa", &[], &[]);
+    let server = &fixture.server;
+    let token = fixture.issuer.token("app");
+    ok(fixture.put(&token));
     assert_eq!(ok(with_token(server, &token, "get app/k")), "app/k\nv\n");
     for line in ["put other v", "get other", "user list"] {
         let errors = with_token(server, &token, line).errors;
         assert_eq!(errors, "Error: etcdserver: permission denied\n");
     }
-    assert_eq!(site.metric("cairn_oidc_tokens_verified_total"), 1.0);
-    let admin = site.issuer.token("admin");
+    assert_eq!(fixture.metric("cairn_oidc_tokens_verified_total"), 1.0);
+    let admin = fixture.issuer.token("admin");
     ok(with_token(server, &admin, "user revoke-role corp:app app"));
-    assert!(site.put(&token).errors.contains("permission denied"));
+    assert!(fixture.put(&token).errors.contains("permission denied"));
     ok(with_token(server, &admin, "user delete corp:app"));
-    site.assert_refused(&token, "user");
+    fixture.assert_refused(&token, "user");
     // Passwords and simple tokens work beside it.
     ok(etcdctl(server, &format!("{ROOT} auth disable")));
-    ok(site.put(&unsigned(&token)));
+    ok(fixture.put(&unsigned(&token)));
     ok(etcdctl(
         server,
         &format!("--user=corp:app --password={token} get k"),
@@ -46,9 +47,10 @@ fn etcdctl_has_the_permissions_of_the_tokens_user() {
 }
 
 #[test]
-fn a_bad_token_is_refused_with_its_reason_only_in_the_log() {
-    let site = Site::start("ec", &[], &[]);
-    let (issuer, good) = (&site.issuer, site.issuer.token("app"));
+fn refusal_reason_appears_only_in_log() {
+    let fixture = Fixture::start("ec", &[], &[]);
+    let issuer = &fixture.issuer;
+    let good = fixture.issuer.token("app");
     let admin = issuer.token("admin");
     let altered = format!(
         "{}.{}",
@@ -65,20 +67,20 @@ fn a_bad_token_is_refused_with_its_reason_only_in_the_log() {
         (issuer.token("locked"), "user"),
         (issuer.token("root"), "user"),
     ] {
-        site.assert_refused(&token, reason);
+        fixture.assert_refused(&token, reason);
         assert!(
-            site.metric(&format!(
+            fixture.metric(&format!(
                 "cairn_oidc_tokens_refused_total{{reason=\"{reason}\"}}"
             )) >= 1.0
         );
     }
-    ok(site.put(&good));
+    ok(fixture.put(&good));
 }
 
 #[tokio::test]
-async fn a_flood_of_bad_tokens_neither_fills_the_log_nor_hides_another_reason() {
-    let site = Site::start("ec", &[], &[]);
-    let mut kv = KvClient::new(channel(site.server.url()));
+async fn token_refusal_log_is_limited_per_reason() {
+    let fixture = Fixture::start("ec", &[], &[]);
+    let mut kv = KvClient::new(channel(fixture.server.url()));
     let put = PutRequest {
         key: "k".into(),
         ..PutRequest::default()
@@ -88,36 +90,40 @@ async fn a_flood_of_bad_tokens_neither_fills_the_log_nor_hides_another_reason() 
         assert_eq!(refused.unwrap_err().code(), tonic::Code::Unauthenticated);
     }
     // Ten in a minute. A busy machine may reach the second minute.
-    assert!((10..=20).contains(&refusals(&site.server.log()).len()));
-    site.assert_refused(&site.issuer.token_for("app", AUDIENCE, -60), "expired");
+    assert!((10..=20).contains(&refusals(&fixture.server.log()).len()));
+    fixture.assert_refused(&fixture.issuer.token_for("app", AUDIENCE, -60), "expired");
 }
 
 #[test]
-fn clientv3_logs_in_with_a_token_a_password_or_a_file() {
-    let site = Site::start("rsa", &[], &[]);
+fn clientv3_logs_in_by_token_password_or_file() {
+    let fixture = Fixture::start("rsa", &[], &[]);
     let mut program = Command::new(tool("clients/go-oidc"));
     program
-        .args([site.server.url(), "corp:app", &site.issuer.token("app")])
-        .arg(site.issuer.token_for("app", AUDIENCE, -60))
-        .arg(site.folder.path().join("token"));
+        .args([
+            fixture.server.url(),
+            "corp:app",
+            &fixture.issuer.token("app"),
+        ])
+        .arg(fixture.issuer.token_for("app", AUDIENCE, -60))
+        .arg(fixture.folder.path().join("token"));
     let expected = "token: written\npassword: written\nfile: written\n\
         token: etcdserver: invalid auth token\n\
         password: etcdserver: authentication failed, invalid user ID or password\n\
         file: etcdserver: invalid auth token\n";
-    assert_eq!(run(program, site.folder.path(), LIMIT), expected);
+    assert_eq!(run(program, fixture.folder.path(), LIMIT), expected);
 }
 
 #[test]
-fn rest_takes_a_token_as_bearer_and_as_password() {
-    let site = Site::start("ec", &[], &[]);
+fn rest_accepts_token_as_bearer_or_password() {
+    let fixture = Fixture::start("ec", &[], &[]);
     let post = |path: &str, token: Option<&str>, body: Value| -> Value {
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--noproxy", "*", "--data", &body.to_string()]);
         curl.args(token.map(|token| format!("-HAuthorization: Bearer {token}")));
-        curl.arg(format!("{}/v3/{path}", site.server.url()));
-        serde_json::from_str(&run(curl, site.folder.path(), LIMIT)).unwrap()
+        curl.arg(format!("{}/v3/{path}", fixture.server.url()));
+        serde_json::from_str(&run(curl, fixture.folder.path(), LIMIT)).unwrap()
     };
-    let token = site.issuer.token("app");
+    let token = fixture.issuer.token("app");
     // The key is app/k.
     let put = json!({"key": "YXBwL2s=", "value": "dg=="});
     assert_eq!(
@@ -130,7 +136,7 @@ fn rest_takes_a_token_as_bearer_and_as_password() {
         json!({"code": 16, "message": "etcdserver: invalid auth token"})
     );
 
-    let committed = || site.metric("etcd_server_proposals_committed_total");
+    let committed = || fixture.metric("etcd_server_proposals_committed_total");
     let before = committed();
     let log_in = |name: &str| {
         post(
@@ -139,9 +145,9 @@ fn rest_takes_a_token_as_bearer_and_as_password() {
             json!({"name": name, "password": token}),
         )
     };
-    let answer = log_in("corp:app");
+    let response = log_in("corp:app");
     assert_eq!(
-        (&answer["token"], &answer["header"]["revision"]),
+        (&response["token"], &response["header"]["revision"]),
         (&json!(token), &json!("2"))
     );
     for other in ["root", "corp:admin", "corp:locked", "app"] {
@@ -152,7 +158,7 @@ fn rest_takes_a_token_as_bearer_and_as_password() {
 }
 
 #[test]
-fn etcds_own_jwts_work_beside_it() {
+fn etcd_jwts_work_beside_oidc() {
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");
     fs::write(&secret, "a secret of all members").unwrap();
@@ -160,23 +166,26 @@ fn etcds_own_jwts_work_beside_it() {
         "--auth-token=jwt,sign-method=HS256,priv-key={}",
         secret.display()
     );
-    let site = Site::start("ec", &[], &[&jwt]);
-    let token = site.issuer.token("app");
-    ok(site.put(&token));
+    let fixture = Fixture::start("ec", &[], &[&jwt]);
+    let token = fixture.issuer.token("app");
+    ok(fixture.put(&token));
     // It outlasts a change of roles, unlike those JWTs.
-    ok(etcdctl(&site.server, &format!("{ROOT} role add more")));
-    ok(with_token(&site.server, &token, "get app/k"));
-    assert!(refusals(&site.server.log()).is_empty());
-    site.assert_refused(&unsigned(&token), "algorithm");
-    assert_eq!(site.put("a.b.c").errors, INVALID);
+    ok(etcdctl(&fixture.server, &format!("{ROOT} role add more")));
+    ok(with_token(&fixture.server, &token, "get app/k"));
+    assert!(refusals(&fixture.server.log()).is_empty());
+    fixture.assert_refused(&unsigned(&token), "algorithm");
+    assert_eq!(fixture.put("a.b.c").errors, INVALID_TOKEN_ERROR);
 }
 
 #[tokio::test]
-async fn a_change_of_roles_fails_no_write() {
-    let site = Site::start("ec", &[], &[]);
-    let (admin, app) = (site.issuer.token("admin"), site.issuer.token("app"));
-    let channel = channel(site.server.url());
-    let (writers, writes) = (8, 5);
+async fn role_change_fails_no_concurrent_write() {
+    let fixture = Fixture::start("ec", &[], &[]);
+    let admin = fixture.issuer.token("admin");
+    let app = fixture.issuer.token("app");
+    let channel = channel(fixture.server.url());
+    let writers = 8;
+    let writes = 5;
+
     let write = async |_| {
         let mut kv = KvClient::new(channel.clone());
         let put = PutRequest {
@@ -185,13 +194,15 @@ async fn a_change_of_roles_fails_no_write() {
         };
         let mut last = 0;
         for _ in 0..writes {
-            let answer = kv.put(request(&app, put.clone())).await.unwrap();
-            last = answer.into_inner().header.unwrap().revision;
+            let response = kv.put(request(&app, put.clone())).await.unwrap();
+            last = response.into_inner().header.unwrap().revision;
         }
         last
     };
-    let committed = || site.metric("etcd_server_proposals_committed_total") as i64;
-    let (mut auth, mut revision) = (AuthClient::new(channel.clone()), 1);
+
+    let committed = || fixture.metric("etcd_server_proposals_committed_total") as i64;
+    let mut auth = AuthClient::new(channel.clone());
+    let mut revision = 1;
     eventually("a change overtakes a write", async || {
         let before = committed();
         let role = AuthRoleAddRequest {

@@ -4,15 +4,15 @@ use std::{fs, path::Path};
 
 use e2e::{
     Kind, Member, Server,
-    client::{eventually, ids, lead, leader},
+    client::{eventually, ids, leader, transfer_leadership},
     etcdctl::ok,
     process::contents,
 };
 
 use super::{
-    INVALID, ROOT, enable_auth, etcdctl, flag,
+    INVALID_TOKEN_ERROR, ROOT, enable_auth, etcdctl,
     issuer::{AUDIENCE, Issuer},
-    with_token,
+    oidc_flag, with_token,
 };
 
 fn has_text(folder: &Path, text: &str) -> bool {
@@ -25,8 +25,9 @@ fn has_text(folder: &Path, text: &str) -> bool {
 }
 
 /// Through a Cairn follower: writes, reads, and the requests that it forwards to the leader.
-async fn through_a_follower(leading: Kind) {
-    let (issuer, folder) = (Issuer::start(&["ec"]), tempfile::tempdir().unwrap());
+async fn use_token_through_follower(leader_kind: Kind) {
+    let issuer = Issuer::start(&["ec"]);
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("oidc.yaml");
     issuer.write_file(&file, AUDIENCE, &[]);
     // Leadership must not move on a busy machine.
@@ -36,18 +37,21 @@ async fn through_a_follower(leading: Kind) {
         "--strict-reconfig-check=false",
     ]
     .map(str::to_owned);
-    let cairn = |name| Member::new(Kind::Cairn, name).with_flags(vec![flag(&file)]);
+    let cairn = |name| Member::new(Kind::Cairn, name).with_flags(vec![oidc_flag(&file)]);
     let members = [cairn("a"), cairn("b"), Member::new(Kind::Etcd, "c")]
-        .map(|one| one.with_flags(common.to_vec()));
+        .map(|member| member.with_flags(common.to_vec()));
     let servers = Server::found(folder.path(), &members);
-    let (ids, follower, etcd) = (ids(&servers).await, &servers[0], &servers[2]);
+
+    let ids = ids(&servers).await;
+    let follower = &servers[0];
+    let etcd = &servers[2];
     let first = leader(follower.url()).await;
     let first = ids.iter().position(|id| *id == first).unwrap();
     let next = servers
         .iter()
-        .rposition(|server| server.kind() == leading)
+        .rposition(|server| server.kind() == leader_kind)
         .unwrap();
-    lead(servers[first].url(), ids[next]).await;
+    transfer_leadership(servers[first].url(), ids[next]).await;
     eventually("the follower knows the leader", async || {
         (leader(follower.url()).await == ids[next])
             .then_some(())
@@ -70,12 +74,13 @@ async fn through_a_follower(leading: Kind) {
         &format!("lease keep-alive --once {lease}"),
     ));
     assert!(renewed.contains("TTL(600)"), "{renewed}");
-    let left = ok(with_token(
+    let time_to_live = ok(with_token(
         follower,
         &token,
         &format!("lease timetolive --keys {lease}"),
     ));
-    assert!(left.contains("app/k"), "{left}");
+    assert!(time_to_live.contains("app/k"), "{time_to_live}");
+
     assert!(
         with_token(follower, &token, "put other v")
             .errors
@@ -90,7 +95,10 @@ async fn through_a_follower(leading: Kind) {
         ok(etcdctl(etcd, &format!("{ROOT} get --from-key a"))),
         "app/k\nv\n"
     );
-    assert_eq!(with_token(etcd, &token, "get app/k").errors, INVALID);
+    assert_eq!(
+        with_token(etcd, &token, "get app/k").errors,
+        INVALID_TOKEN_ERROR
+    );
     ok(etcdctl(
         follower,
         &format!("--user=corp:app --password={token} put app/last written-last"),
@@ -102,26 +110,29 @@ async fn through_a_follower(leading: Kind) {
     // The leader checks the token of a promotion itself, before it looks at the member.
     let promote = format!("member promote {:x}", ids[0]);
     let errors = with_token(follower, &issuer.token("admin"), &promote).errors;
-    let accepted = "Error: etcdserver: can only promote a learner member\n";
-    if leading == Kind::Cairn {
-        assert_eq!(errors, accepted);
+    let learner_error = "Error: etcdserver: can only promote a learner member\n";
+    if leader_kind == Kind::Cairn {
+        assert_eq!(errors, learner_error);
     } else {
-        assert_eq!(errors, INVALID);
+        assert_eq!(errors, INVALID_TOKEN_ERROR);
         assert!(
             follower
                 .log()
                 .contains("transfer leadership to a Cairn member")
         );
-        assert_eq!(etcdctl(etcd, &format!("{ROOT} {promote}")).errors, accepted);
+        assert_eq!(
+            etcdctl(etcd, &format!("{ROOT} {promote}")).errors,
+            learner_error
+        );
     }
 }
 
 #[tokio::test]
-async fn a_follower_serves_tokens_under_a_cairn_leader() {
-    through_a_follower(Kind::Cairn).await;
+async fn follower_accepts_tokens_under_cairn_leader() {
+    use_token_through_follower(Kind::Cairn).await;
 }
 
 #[tokio::test]
-async fn a_follower_serves_tokens_under_an_etcd_leader() {
-    through_a_follower(Kind::Etcd).await;
+async fn follower_accepts_tokens_under_etcd_leader() {
+    use_token_through_follower(Kind::Etcd).await;
 }

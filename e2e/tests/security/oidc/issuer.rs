@@ -12,7 +12,7 @@ use e2e::{Authority, Issue, Process, client::LIMIT, free_port, replace};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::clients::libraries::{fetched, install_npm_packages, run};
+use crate::clients::libraries::{fetch_pinned, install_npm_packages, run};
 
 /// The audience of tokens for the store.
 pub const AUDIENCE: &str = "urn:cairn";
@@ -20,8 +20,7 @@ pub const AUDIENCE: &str = "urn:cairn";
 static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/oidc-issuer");
     let pins = ["package.json", "package-lock.json", "main.js"];
-    let folder = fetched(&sources, &pins, install_npm_packages);
-    folder.join("main.js")
+    fetch_pinned(&sources, &pins, install_npm_packages).join("main.js")
 });
 
 pub struct Issuer {
@@ -48,11 +47,14 @@ impl Issuer {
     /// Starts it again at the same URL, with these keys.
     pub fn restart(&mut self, keys: &[&str]) {
         self.stop();
-        let (port, folder) = (self.port.to_string(), self.folder.path());
+        let port = self.port.to_string();
+        let folder = self.folder.path();
         let program = [PROGRAM.to_str().unwrap(), &port, folder.to_str().unwrap()];
         let path = std::env::var("PATH").unwrap();
-        let (node, log) = (Command::new("node"), folder.join("log"));
-        let mut process = Process::of(node, &log, &[&program, keys].concat(), &[("PATH", &path)]);
+        let node = Command::new("node");
+        let log = folder.join("log");
+        let mut process =
+            Process::spawn(node, &log, &[&program, keys].concat(), &[("PATH", &path)]);
         process.wait_for("the issuer is ready");
         self.process = Some(process);
     }
@@ -71,7 +73,8 @@ impl Issuer {
 
     /// Writes a file with this issuer under the name `corp`. `more` are lines of YAML for its entry.
     pub fn write_file(&self, path: &Path, audience: &str, more: &[&str]) {
-        let (url, ca) = (self.url(), self.ca_file());
+        let url = self.url();
+        let ca = self.ca_file();
         let mut text = format!(
             "issuers:\n- name: corp\n  url: {url}\n  audiences: ['{audience}']\n  caFile: {}\n",
             ca.display()
@@ -96,11 +99,11 @@ impl Issuer {
             ])
             .args(["--data-urlencode", &format!("resource={audience}")])
             .arg(format!("{}/token", self.url()));
-        let answer: Value = serde_json::from_str(&run(curl, self.folder.path(), LIMIT)).unwrap();
+        let response: Value = serde_json::from_str(&run(curl, self.folder.path(), LIMIT)).unwrap();
         let log = || fs::read_to_string(self.folder.path().join("log")).unwrap();
-        let token = answer["access_token"].as_str();
-        token
-            .unwrap_or_else(|| panic!("{answer}\n{}", log()))
+        response["access_token"]
+            .as_str()
+            .unwrap_or_else(|| panic!("{response}\n{}", log()))
             .to_owned()
     }
 }
@@ -113,10 +116,8 @@ pub fn unsigned(token: &str) -> String {
 
 /// The refusals of tokens in a log.
 pub fn refusals(log: &str) -> Vec<Value> {
-    let lines = log
-        .lines()
-        .filter(|line| line.contains("refused an OIDC token"));
-    lines
+    log.lines()
+        .filter(|line| line.contains("refused an OIDC token"))
         .map(|line| serde_json::from_str(line).unwrap())
         .collect()
 }

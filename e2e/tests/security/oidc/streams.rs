@@ -15,16 +15,17 @@ use proto::etcdserverpb::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use super::{ROOT, Site, enable_auth, etcdctl, issuer::AUDIENCE, request};
+use super::{Fixture, ROOT, enable_auth, etcdctl, issuer::AUDIENCE, request};
 
 /// The lifetime of the tokens, in seconds.
 const LIFETIME: i64 = 5;
 /// How long after its expiry Cairn accepts an OIDC token, in seconds.
 const CLOCK_SKEW: i64 = 30;
 
-/// What the streams of a token do after it has expired. `None` if it expired before they were open.
-async fn outlive(server: &Server, token: &str) -> Option<[String; 3]> {
-    let (watches, sent) = mpsc::unbounded_channel();
+/// The keepalive's error, the watch's next value and a new watcher's cancel reason after the token has expired.
+/// `None` if it expired before the streams were open.
+async fn observe_streams_after_expiry(server: &Server, token: &str) -> Option<[String; 3]> {
+    let (watches, outbound) = mpsc::unbounded_channel();
     let create = || {
         let create = WatchCreateRequest {
             key: "app/k".into(),
@@ -35,10 +36,11 @@ async fn outlive(server: &Server, token: &str) -> Option<[String; 3]> {
     };
     create();
     let mut client = WatchClient::new(channel(server.url()));
-    let events = client
-        .watch(request(token, UnboundedReceiverStream::new(sent)))
-        .await;
-    let mut events = events.ok()?.into_inner();
+    let mut events = client
+        .watch(request(token, UnboundedReceiverStream::new(outbound)))
+        .await
+        .ok()?
+        .into_inner();
     events
         .message()
         .await
@@ -52,12 +54,13 @@ async fn outlive(server: &Server, token: &str) -> Option<[String; 3]> {
     let renewal = LeaseKeepAliveRequest {
         id: granted.ok()?.into_inner().id,
     };
-    let (renewals, sent) = mpsc::unbounded_channel();
+    let (renewals, outbound) = mpsc::unbounded_channel();
     renewals.send(renewal).unwrap();
-    let renewed = client
-        .lease_keep_alive(request(token, UnboundedReceiverStream::new(sent)))
-        .await;
-    let mut renewed = renewed.ok()?.into_inner();
+    let mut renewed = client
+        .lease_keep_alive(request(token, UnboundedReceiverStream::new(outbound)))
+        .await
+        .ok()?
+        .into_inner();
     renewed.message().await.ok()?;
     let ended = eventually("the token expires", async || {
         renewals.send(renewal).unwrap();
@@ -76,8 +79,8 @@ async fn outlive(server: &Server, token: &str) -> Option<[String; 3]> {
 }
 
 #[tokio::test]
-async fn a_watch_continues_and_a_keepalive_ends_as_in_etcd() {
-    let site = Site::start("ec", &[], &[]);
+async fn expiry_ends_keepalive_but_not_watch() {
+    let fixture = Fixture::start("ec", &[], &[]);
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");
     fs::write(&secret, "a secret of all members").unwrap();
@@ -87,29 +90,33 @@ async fn a_watch_continues_and_a_keepalive_ends_as_in_etcd() {
     );
     let etcd = Server::start(Kind::Etcd, folder.path(), &[&jwt, "--bcrypt-cost=4"]);
     enable_auth(&etcd);
-    let of_etcd = eventually("etcd's streams are open in time", async || {
+
+    let on_etcd = eventually("etcd's streams are open in time", async || {
         let login = AuthenticateRequest {
             name: "corp:locked".into(),
             password: "pw".into(),
         };
-        let answer = AuthClient::new(channel(etcd.url()))
+        let response = AuthClient::new(channel(etcd.url()))
             .authenticate(login)
             .await;
-        outlive(&etcd, &answer.unwrap().into_inner().token)
+        observe_streams_after_expiry(&etcd, &response.unwrap().into_inner().token)
             .await
             .ok_or(())
     });
-    let of_cairn = eventually("the streams are open in time", async || {
-        let token = site
+    let on_cairn = eventually("the streams are open in time", async || {
+        let token = fixture
             .issuer
             .token_for("app", AUDIENCE, LIFETIME - CLOCK_SKEW);
-        outlive(&site.server, &token).await.ok_or(())
+        observe_streams_after_expiry(&fixture.server, &token)
+            .await
+            .ok_or(())
     });
-    let (of_etcd, of_cairn) = tokio::join!(of_etcd, of_cairn);
-    assert_eq!(of_etcd, of_cairn);
+
+    let (on_etcd, on_cairn) = tokio::join!(on_etcd, on_cairn);
+    assert_eq!(on_etcd, on_cairn);
     let refused = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
     assert_eq!(
-        of_cairn,
+        on_cairn,
         ["etcdserver: invalid auth token", "later", refused]
     );
 }

@@ -56,7 +56,7 @@ fn assert_recorded(records: &[Value], expected: &Value) {
 }
 
 #[test]
-fn changes_logins_and_denied_calls_are_recorded_without_secrets() {
+fn changes_logins_and_denials_are_recorded_without_secrets() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("logs/audit.log");
     let mut server = start(folder.path(), &file, &[]);
@@ -110,7 +110,7 @@ fn changes_logins_and_denied_calls_are_recorded_without_secrets() {
 }
 
 #[tokio::test]
-async fn reads_and_values_are_recorded_if_asked_and_so_is_an_interrupted_call() {
+async fn optional_reads_values_and_interrupted_calls_are_recorded() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.log");
     let mut server = start(
@@ -128,13 +128,13 @@ async fn reads_and_values_are_recorded_if_asked_and_so_is_an_interrupted_call() 
         lease: 0,
     };
     let held = locks.lock(lock.clone()).await.unwrap().into_inner().key;
-    let waits = async || {
+    let has_waiter = async || {
         let keys = ok(run(&etcdctl, "get l/ --prefix --keys-only"));
         (keys.matches("l/").count() == 2).then_some(()).ok_or(keys)
     };
     tokio::select! {
         second = locks.lock(lock) => panic!("{second:?}"),
-        () = eventually("the second caller", waits) => {}
+        () = eventually("the second caller", has_waiter) => {}
     }
     server.stop();
 
@@ -152,8 +152,9 @@ async fn reads_and_values_are_recorded_if_asked_and_so_is_an_interrupted_call() 
 }
 
 #[tokio::test]
-async fn a_collector_that_was_away_gets_all_records() {
-    let (folder, collector_port) = (tempfile::tempdir().unwrap(), free_port());
+async fn late_collector_receives_all_records() {
+    let folder = tempfile::tempdir().unwrap();
+    let collector_port = free_port();
     let flag = format!("--cairn-audit-otlp-endpoint=http://127.0.0.1:{collector_port}");
     let server = Server::start(Kind::Cairn, folder.path(), &[&flag]);
     for _ in 0..5 {
@@ -164,13 +165,14 @@ async fn a_collector_that_was_away_gets_all_records() {
         server.log().contains(failed).then_some(()).ok_or(())
     })
     .await;
+
     let (collector, serving) = Collector::serve(collector_port).await.unwrap();
-    let all = async || {
+    let has_all_records = async || {
         Some(collector.logs())
             .filter(|logs| logs.len() >= 5)
             .ok_or(())
     };
-    let revisions = eventually("the records", all)
+    let revisions = eventually("the records", has_all_records)
         .await
         .into_iter()
         .map(|record| {
@@ -178,19 +180,24 @@ async fn a_collector_that_was_away_gets_all_records() {
             let Some(Any::KvlistValue(fields)) = record.body.unwrap().value else {
                 panic!("the body is no map");
             };
-            let revision = fields
+            fields
                 .values
                 .into_iter()
-                .find(|field| field.key == "revision");
-            revision.unwrap().value.unwrap().value.unwrap()
+                .find(|field| field.key == "revision")
+                .unwrap()
+                .value
+                .unwrap()
+                .value
+                .unwrap()
         });
     assert!(revisions.eq((2..=6).map(Any::IntValue)));
     serving.abort();
 }
 
 #[tokio::test]
-async fn on_a_full_disk_a_required_stream_refuses_writes_and_loses_no_record() {
-    let (folder, volume) = (tempfile::tempdir().unwrap(), Volume::new(64 << 20));
+async fn required_audit_on_full_disk_refuses_writes() {
+    let folder = tempfile::tempdir().unwrap();
+    let volume = Volume::new(64 << 20);
     let file = volume.path().join("audit.log");
     let mut server = start(
         folder.path(),
@@ -227,12 +234,12 @@ async fn on_a_full_disk_a_required_stream_refuses_writes_and_loses_no_record() {
     server.stop();
     let revisions = records(&file)
         .into_iter()
-        .map(|of| of["revision"].as_i64().unwrap());
+        .map(|record| record["revision"].as_i64().unwrap());
     assert!(revisions.eq(2..=last.get_ref().header.unwrap().revision));
 }
 
 #[tokio::test]
-async fn the_file_is_rotated_between_lines() {
+async fn file_is_rotated_between_lines() {
     let folder = tempfile::tempdir().unwrap();
     let logs = folder.path().join("logs");
     let flags = [
@@ -255,7 +262,7 @@ async fn the_file_is_rotated_between_lines() {
 }
 
 #[tokio::test]
-async fn records_reach_a_new_file_after_the_old_one_is_moved_or_removed() {
+async fn moved_or_removed_file_is_recreated() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.log");
     let server = start(folder.path(), &file, &["--cairn-audit-required"]);
@@ -282,11 +289,13 @@ async fn records_reach_a_new_file_after_the_old_one_is_moved_or_removed() {
 }
 
 #[test]
-fn a_revocation_is_recorded_with_its_first_keys() {
+fn lease_revocation_record_lists_first_keys() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.log");
     let mut server = start(folder.path(), &file, &[]);
     let call = |path, body: Value| post(&server, path, &body.to_string());
+
+    // Keys in base64: one short key, more keys than a record lists, one key that is too long for it, and none.
     let many = (0..120).map(|n| format!("m{n:03}")).collect();
     let long = vec!["bG9u".repeat(6000)];
     for (id, keys) in [
@@ -318,7 +327,7 @@ fn a_revocation_is_recorded_with_its_first_keys() {
 }
 
 #[tokio::test]
-async fn a_named_pipe_is_not_rotated() {
+async fn named_pipe_is_not_rotated() {
     let folder = tempfile::tempdir().unwrap();
     let pipe = folder.path().join("pipe");
     assert!(
@@ -343,7 +352,7 @@ async fn a_named_pipe_is_not_rotated() {
 }
 
 #[test]
-fn flags_that_cannot_work_are_refused() {
+fn invalid_audit_flags_are_refused() {
     let folder = tempfile::tempdir().unwrap();
     let data = format!("--data-dir={}/data", folder.path().display());
     let url = || format!("http://127.0.0.1:{}", free_port());
@@ -351,10 +360,10 @@ fn flags_that_cannot_work_are_refused() {
         ("listen-client", url()),
         ("advertise-client", url()),
         ("listen-peer", url()),
-    ];
-    let listen = listen.map(|(flag, url)| format!("--{flag}-urls={url}"));
+    ]
+    .map(|(flag, url)| format!("--{flag}-urls={url}"));
     let into_folder = format!("--cairn-audit-log={}", folder.path().display());
-    for (flag, part) in [
+    for (flag, expected) in [
         ("--cairn-audit-required", "needs an output"),
         (
             "--cairn-audit-otlp-endpoint=localhost:4317",
@@ -371,6 +380,10 @@ fn flags_that_cannot_work_are_refused() {
         let flags = [&data, &listen[0], &listen[1], &listen[2], flag];
         let mut process = Process::cairn(&folder.path().join("log"), &flags, &[]);
         assert_eq!(process.wait_end().code(), Some(1), "{flag}");
-        assert!(process.log().contains(part), "{flag}: {}", process.log());
+        assert!(
+            process.log().contains(expected),
+            "{flag}: {}",
+            process.log()
+        );
     }
 }

@@ -9,7 +9,7 @@ use e2e::{
     Authority, Issue, Kind, Member, Server,
     client::{self, eventually},
     etcdctl::ok,
-    process::{said, wait_for_page},
+    process::{run_subcommand, wait_for_page},
     program, replace,
 };
 use futures::future::join_all;
@@ -36,7 +36,7 @@ const LOADED: &str = "loaded the limits";
 const OTHER_ADDRESS: &str = "127.0.0.2";
 
 /// A member with a file of limits.
-struct Limited {
+struct LimitedServer {
     server: Server,
     file: PathBuf,
     _folder: TempDir,
@@ -46,7 +46,7 @@ fn flag(file: &Path) -> String {
     format!("--cairn-limits-file={}", file.display())
 }
 
-impl Limited {
+impl LimitedServer {
     fn start(limits: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("limits.yaml");
@@ -60,7 +60,7 @@ impl Limited {
     }
 
     /// Replaces the limits, and waits until they apply.
-    async fn change(&self, limits: &str) {
+    async fn replace_limits(&self, limits: &str) {
         let loads = || self.server.log().matches(LOADED).count();
         eventually("the first load", async || {
             (loads() > 0).then_some(()).ok_or(())
@@ -98,14 +98,19 @@ async fn account(url: &str, name: &str) -> Account {
     let usage = UsageClient::new(client::channel(url))
         .list(UsageRequest {})
         .await;
-    let mut accounts = usage.unwrap().into_inner().accounts.into_iter();
-    accounts.find(|of| of.name == name).unwrap()
+    usage
+        .unwrap()
+        .into_inner()
+        .accounts
+        .into_iter()
+        .find(|account| account.name == name)
+        .unwrap()
 }
 
-async fn wait_for_account(url: &str, name: &str, holds: impl Fn(&Account) -> bool) {
+async fn wait_for_account(url: &str, name: &str, condition: impl Fn(&Account) -> bool) {
     eventually(name, async || {
         let account = account(url, name).await;
-        if holds(&account) {
+        if condition(&account) {
             Ok(())
         } else {
             Err(account)
@@ -115,13 +120,13 @@ async fn wait_for_account(url: &str, name: &str, holds: impl Fn(&Account) -> boo
 }
 
 fn cairn_usage(arguments: &[&str]) -> (Option<i32>, String, String) {
-    said(&program(Kind::Cairn), &[&["usage"], arguments].concat())
+    run_subcommand(&program(Kind::Cairn), &[&["usage"], arguments].concat())
 }
 
 #[tokio::test]
-async fn a_refusal_has_etcds_text_and_the_time_to_wait() {
+async fn refusal_has_etcd_message_and_retry_delay() {
     let limited =
-        Limited::start("clients: [{name: '*', requestsPerSecond: 0.01}]\nmaxWaitSeconds: 0");
+        LimitedServer::start("clients: [{name: '*', requestsPerSecond: 0.01}]\nmaxWaitSeconds: 0");
     let url = limited.server.url();
     put(url, "k", 1).await.unwrap();
 
@@ -142,7 +147,7 @@ async fn a_refusal_has_etcds_text_and_the_time_to_wait() {
     let pushback = refused.metadata().get("grpc-retry-pushback-ms").unwrap();
     assert_eq!(pushback, &wait.as_micros().div_ceil(1000).to_string());
 
-    // The gateway, the router and the short way all charge the same account.
+    // The REST gateway, the router and the hot path all charge the same account.
     let (head, body) = post(&limited.server, "/v3/kv/put", r#"{"key": "aw=="}"#);
     assert!(
         head.contains(" 429 ") && head.contains("\r\nretry-after: "),
@@ -178,8 +183,8 @@ async fn a_refusal_has_etcds_text_and_the_time_to_wait() {
 }
 
 #[tokio::test]
-async fn calls_above_a_rate_wait_so_that_etcds_clients_see_no_error() {
-    let limited = Limited::start(
+async fn calls_above_rate_are_delayed_not_refused() {
+    let limited = LimitedServer::start(
         "clients: [{name: '*', requestsPerSecond: 10, burst: 1}]\nmaxWaitSeconds: 60",
     );
     let url = limited.server.url();
@@ -191,12 +196,12 @@ async fn calls_above_a_rate_wait_so_that_etcds_clients_see_no_error() {
 }
 
 #[tokio::test]
-async fn the_file_is_followed_and_a_bad_one_changes_nothing() {
-    let mut limited = Limited::start("");
+async fn limits_file_reloads_and_keeps_last_valid() {
+    let mut limited = LimitedServer::start("");
     let url = limited.server.url().to_owned();
     put(&url, "a/1", 100).await.unwrap();
     limited
-        .change("prefixes: [{prefix: a/, storedBytes: 100}]")
+        .replace_limits("prefixes: [{prefix: a/, storedBytes: 100}]")
         .await;
     put(&url, "a/2", 1).await.unwrap_err();
 
@@ -221,7 +226,7 @@ async fn the_file_is_followed_and_a_bad_one_changes_nothing() {
     limited.server.restart();
     put(&url, "a/2", 1).await.unwrap_err();
     limited
-        .change("prefixes: [{prefix: a/, storedBytes: 1MB}]")
+        .replace_limits("prefixes: [{prefix: a/, storedBytes: 1MB}]")
         .await;
     put(&url, "a/2", 1).await.unwrap();
 }
@@ -239,12 +244,12 @@ async fn wait_for_exact_count(url: &str) -> u64 {
         .into_inner()
         .kvs;
     let bytes = kvs.iter().map(Message::encoded_len).sum::<usize>() as u64;
-    wait_for_account(url, "a/", |of| of.stored_bytes == Some(bytes)).await;
+    wait_for_account(url, "a/", |account| account.stored_bytes == Some(bytes)).await;
     bytes
 }
 
 #[tokio::test]
-async fn stored_bytes_count_the_writes_through_all_members() {
+async fn stored_bytes_count_writes_through_all_members() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("limits.yaml");
     replace(
@@ -256,7 +261,7 @@ async fn stored_bytes_count_the_writes_through_all_members() {
         Member::new(Kind::Etcd, "etcd"),
     ];
     let servers = Server::found(folder.path(), &members);
-    let [cairn, etcd] = [0, 1].map(|at| servers[at].url());
+    let [cairn, etcd] = [0, 1].map(|index| servers[index].url());
     client::put(etcd, "a/large", &"v".repeat(5000)).await;
     wait_for_exact_count(cairn).await;
 
@@ -280,8 +285,8 @@ async fn stored_bytes_count_the_writes_through_all_members() {
     assert!(txn.errors.contains("storedBytes"), "{txn:?}");
     ok(run(&etcdctl, "del a/ --prefix"));
     assert_eq!(wait_for_exact_count(cairn).await, 0);
-    let lease = ok(run(&etcdctl, "lease grant 600"));
-    let lease = lease.split(' ').nth(1).unwrap();
+    let granted = ok(run(&etcdctl, "lease grant 600"));
+    let lease = granted.split(' ').nth(1).unwrap();
     ok(run(
         &etcdctl,
         &format!("put a/leased value --lease={lease}"),
@@ -295,26 +300,29 @@ async fn stored_bytes_count_the_writes_through_all_members() {
 }
 
 /// A watch stream.
-struct Watching(
-    mpsc::UnboundedSender<WatchRequest>,
-    Streaming<WatchResponse>,
-);
+struct WatchStream {
+    requests: mpsc::UnboundedSender<WatchRequest>,
+    responses: Streaming<WatchResponse>,
+}
 
-impl Watching {
+impl WatchStream {
     async fn open(url: &str) -> Self {
         let (requests, outbound) = mpsc::unbounded_channel();
         let mut watch = WatchClient::new(client::channel(url));
         let responses = watch.watch(UnboundedReceiverStream::new(outbound)).await;
-        Self(requests, responses.unwrap().into_inner())
+        Self {
+            requests,
+            responses: responses.unwrap().into_inner(),
+        }
     }
 
     async fn next(&mut self) -> WatchResponse {
-        self.1.message().await.unwrap().unwrap()
+        self.responses.message().await.unwrap().unwrap()
     }
 
-    async fn ask(&mut self, request: RequestUnion) -> WatchResponse {
+    async fn send(&mut self, request: RequestUnion) -> WatchResponse {
         let request_union = Some(request);
-        self.0.send(WatchRequest { request_union }).unwrap();
+        self.requests.send(WatchRequest { request_union }).unwrap();
         self.next().await
     }
 
@@ -324,16 +332,18 @@ impl Watching {
             start_revision,
             ..WatchCreateRequest::default()
         };
-        self.ask(RequestUnion::CreateRequest(request)).await
+        self.send(RequestUnion::CreateRequest(request)).await
     }
 }
 
 #[tokio::test]
-async fn watchers_count_until_they_end_in_any_way() {
-    let limited =
-        Limited::start("clients: [{name: '*', watches: 2}]\nprefixes: [{prefix: a/, watches: 1}]");
+async fn watch_limit_counts_only_live_watchers() {
+    let limited = LimitedServer::start(
+        "clients: [{name: '*', watches: 2}]\nprefixes: [{prefix: a/, watches: 1}]",
+    );
     let url = limited.server.url();
-    let (mut first, mut second) = (Watching::open(url).await, Watching::open(url).await);
+    let mut first = WatchStream::open(url).await;
+    let mut second = WatchStream::open(url).await;
     let watch_id = first.create("a/1", 0).await.watch_id;
     let reason = second.create("a/2", 0).await.cancel_reason;
     assert!(
@@ -348,7 +358,7 @@ async fn watchers_count_until_they_end_in_any_way() {
     );
 
     first
-        .ask(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
+        .send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
         .await;
     for _ in 0..3 {
         put(url, "k", 1).await.unwrap();
@@ -358,26 +368,26 @@ async fn watchers_count_until_they_end_in_any_way() {
     assert_eq!(first.next().await.compact_revision, 3);
     assert!(!first.create("a/1", 0).await.canceled);
     drop((first, second));
-    wait_for_account(url, "127.0.0.1", |of| of.watches == 0).await;
+    wait_for_account(url, "127.0.0.1", |account| account.watches == 0).await;
     assert_eq!(account(url, "a/").await.watches, 0);
 }
 
 #[tokio::test]
-async fn a_watcher_above_its_bytes_is_slowed_and_loses_no_event() {
-    let limited = Limited::start("");
+async fn byte_rate_slows_watcher_without_losing_events() {
+    let limited = LimitedServer::start("");
     let url = limited.server.url();
     for _ in 0..30 {
         put(url, "k", 100_000).await.unwrap();
     }
     limited
-        .change("clients: [{name: '*', bytesPerSecond: 1MB}]\nmaxWaitSeconds: 60")
+        .replace_limits("clients: [{name: '*', bytesPerSecond: 1MB}]\nmaxWaitSeconds: 60")
         .await;
     let before = account(url, "127.0.0.1").await.bytes;
-    let mut watching = Watching::open(url).await;
-    watching.create("k", 1).await;
+    let mut stream = WatchStream::open(url).await;
+    stream.create("k", 1).await;
     let mut revisions = Vec::new();
     while revisions.len() < 30 {
-        let events = watching.next().await.events.into_iter();
+        let events = stream.next().await.events.into_iter();
         revisions.extend(events.map(|event| event.kv.unwrap().mod_revision));
     }
     assert!(revisions.into_iter().eq(2..=31));
@@ -385,8 +395,8 @@ async fn a_watcher_above_its_bytes_is_slowed_and_loses_no_event() {
 }
 
 #[tokio::test]
-async fn leases_count_until_they_end_and_renewals_are_never_limited() {
-    let limited = Limited::start("clients: [{name: '*', leases: 1}]");
+async fn lease_limit_counts_live_leases_and_spares_renewals() {
+    let limited = LimitedServer::start("clients: [{name: '*', leases: 1}]");
     let url = limited.server.url();
     let lease = LeaseClient::new(client::channel(url));
     let grant = async |id, ttl| {
@@ -408,7 +418,7 @@ async fn leases_count_until_they_end_and_renewals_are_never_limited() {
     eventually("the expiry", async || grant(3, 600).await).await;
 
     limited
-        .change("clients: [{name: '*', requestsPerSecond: 0.01}]\nmaxWaitSeconds: 0")
+        .replace_limits("clients: [{name: '*', requestsPerSecond: 0.01}]\nmaxWaitSeconds: 0")
         .await;
     put(url, "k", 1).await.unwrap();
     put(url, "k", 1).await.unwrap_err();
@@ -416,8 +426,8 @@ async fn leases_count_until_they_end_and_renewals_are_never_limited() {
 }
 
 #[tokio::test]
-async fn the_leases_of_locks_and_elections_count_too() {
-    let limited = Limited::start("clients: [{name: 127.0.0.0/8, leases: 2}]");
+async fn lease_limit_includes_locks_and_elections() {
+    let limited = LimitedServer::start("clients: [{name: 127.0.0.0/8, leases: 2}]");
     let call = |path, body: Value| post(&limited.server, path, &body.to_string()).1;
     let mut leader = call("/v3/election/campaign", json!({"name": "YQ=="}))["leader"].take();
     leader["lease"] = json!(0);
@@ -442,8 +452,8 @@ async fn the_leases_of_locks_and_elections_count_too() {
 }
 
 #[tokio::test]
-async fn only_the_keys_of_a_small_lease_are_listed_above_a_rate() {
-    let limited = Limited::start("");
+async fn rate_limit_spares_listing_keys_of_small_lease() {
+    let limited = LimitedServer::start("");
     let call = |path, body: Value| post(&limited.server, path, &body.to_string());
     for (id, keys) in [(1, 16), (2, 17)] {
         call("/v3/lease/grant", json!({"ID": id, "TTL": 600}));
@@ -452,7 +462,7 @@ async fn only_the_keys_of_a_small_lease_are_listed_above_a_rate() {
         call("/v3/kv/txn", json!({"success": puts}));
     }
     limited
-        .change("clients: [{name: '*', requestsPerSecond: 0.001}]\nmaxWaitSeconds: 0")
+        .replace_limits("clients: [{name: '*', requestsPerSecond: 0.001}]\nmaxWaitSeconds: 0")
         .await;
     put(limited.server.url(), "k", 1).await.unwrap();
     for (id, keys, status) in [(1, true, " 200 "), (2, false, " 200 "), (2, true, " 429 ")] {
@@ -462,8 +472,9 @@ async fn only_the_keys_of_a_small_lease_are_listed_above_a_rate() {
 }
 
 #[tokio::test]
-async fn a_rule_that_would_never_match_fails_a_start_unless_it_is_literal() {
-    let mut limited = Limited::start("prefixes: [{prefix: 'a/*', storedBytes: 1, literal: true}]");
+async fn wildcard_prefix_fails_start_unless_literal() {
+    let mut limited =
+        LimitedServer::start("prefixes: [{prefix: 'a/*', storedBytes: 1, literal: true}]");
     put(limited.server.url(), "a/*", 1).await.unwrap_err();
     limited.server.stop();
     replace(
@@ -480,8 +491,8 @@ async fn a_rule_that_would_never_match_fails_a_start_unless_it_is_literal() {
 }
 
 #[test]
-fn users_have_their_own_accounts_and_cannot_use_up_anothers_prefix() {
-    let limited = Limited::start(
+fn users_have_separate_accounts_and_prefixes() {
+    let limited = LimitedServer::start(
         "clients: [{name: '*', storedBytes: 100, keyPrefix: '{user}/'}]\n\
          prefixes: [{prefix: ann/once/, requestsPerSecond: 0.01}]",
     );
@@ -525,13 +536,13 @@ fn users_have_their_own_accounts_and_cannot_use_up_anothers_prefix() {
 }
 
 #[test]
-fn a_certificate_names_its_client_also_without_authentication() {
+fn certificate_identifies_client_without_authentication() {
     let folder = tempfile::tempdir().unwrap();
-    let at = |name: &str| folder.path().join(name).display().to_string();
+    let path_of = |name: &str| folder.path().join(name).display().to_string();
     let authority = Authority::new("ca");
-    replace(at("ca.crt").as_ref(), authority.pem().as_bytes());
+    replace(path_of("ca.crt").as_ref(), authority.pem().as_bytes());
     replace(
-        at("limits").as_ref(),
+        path_of("limits").as_ref(),
         b"clients: [{name: batch-*, leases: 0}]",
     );
     for name in ["member", "batch-1"] {
@@ -544,30 +555,35 @@ fn a_certificate_names_its_client_also_without_authentication() {
             },
         );
     }
-    let mut flags = vec!["--client-cert-auth".to_owned(), flag(at("limits").as_ref())];
+
+    let mut flags = vec![
+        "--client-cert-auth".to_owned(),
+        flag(path_of("limits").as_ref()),
+    ];
     for prefix in ["--", "--peer-"] {
         let files = [
             ("cert", "member.crt"),
             ("key", "member.key"),
             ("trusted-ca", "ca.crt"),
         ];
-        flags.extend(files.map(|(flag, file)| format!("{prefix}{flag}-file={}", at(file))));
+        flags.extend(files.map(|(flag, file)| format!("{prefix}{flag}-file={}", path_of(file))));
     }
     let servers = Server::found(
         folder.path(),
         &[Member::new(Kind::Cairn, "m").with_tls(flags)],
     );
-    let shown = |name| {
+
+    let tls_flags = |name| {
         format!(
             "--cacert={} --cert={1}.crt --key={1}.key",
-            at("ca.crt"),
-            at(name)
+            path_of("ca.crt"),
+            path_of(name)
         )
     };
     let grant = |name| {
         run(
             &etcdctl(&servers[0]),
-            &format!("{} lease grant 600", shown(name)),
+            &format!("{} lease grant 600", tls_flags(name)),
         )
     };
     ok(grant("member"));
@@ -579,35 +595,43 @@ fn a_certificate_names_its_client_also_without_authentication() {
 
     let line = format!(
         "{} --endpoints={} -w json",
-        shown("member"),
+        tls_flags("member"),
         servers[0].url()
     );
     let (_, printed, errors) = cairn_usage(&line.split(' ').collect::<Vec<_>>());
     let printed: Value = serde_json::from_str(&printed).expect(&errors);
     let accounts = printed[0]["accounts"].as_array().unwrap();
-    let of = |name: &str| accounts.iter().find(|of| of["name"] == name).unwrap();
+    let account_of = |name: &str| {
+        accounts
+            .iter()
+            .find(|account| account["name"] == name)
+            .unwrap()
+    };
     assert_eq!(
-        (&of("member")["leases"], &of("batch-1")["refused"]),
+        (
+            &account_of("member")["leases"],
+            &account_of("batch-1")["refused"]
+        ),
         (&json!(1), &json!(1))
     );
 }
 
 #[test]
-fn usage_says_why_a_member_has_none() {
-    for (kind, part) in [
+fn usage_explains_member_without_limits() {
+    for (kind, expected) in [
         (Kind::Cairn, "--cairn-limits-file"),
         (Kind::Etcd, "it is an etcd"),
     ] {
         let folder = tempfile::tempdir().unwrap();
         let server = Server::start(kind, folder.path(), &[]);
         let (code, _, errors) = cairn_usage(&["--endpoints", server.url()]);
-        assert!(code == Some(1) && errors.contains(part), "{errors}");
+        assert!(code == Some(1) && errors.contains(expected), "{errors}");
     }
 }
 
 #[tokio::test]
-async fn a_flood_waits_for_its_share_and_a_quiet_client_does_not() {
-    let limited = Limited::start("fairShare: {}\nmaxWaitSeconds: 60");
+async fn fair_share_delays_only_flooding_client() {
+    let limited = LimitedServer::start("fairShare: {}\nmaxWaitSeconds: 60");
     let url = limited.server.url();
     let kv = other_client(url);
     let request = PutRequest {

@@ -9,7 +9,7 @@ use std::{
 
 use e2e::{
     forge::{self, parts, version_1},
-    pem, tool,
+    pem, setting, tool,
 };
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use rcgen::{
@@ -55,23 +55,18 @@ const SUBTREES: &[&str] = &[
     "",
 ];
 
-fn setting(name: &str, default: u64) -> u64 {
-    let set = std::env::var(name).ok();
-    set.map_or(default, |text| text.parse().unwrap())
-}
-
 struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     der: Vec<u8>,
 }
 
-struct Maker {
+struct Generator {
     rng: StdRng,
     /// The key of all leaves.
     key: KeyPair,
 }
 
-impl Maker {
+impl Generator {
     fn one_in(&mut self, times: u32) -> bool {
         self.rng.random_ratio(1, times)
     }
@@ -81,17 +76,17 @@ impl Maker {
     }
 
     /// What CAs and leaves have in common.
-    fn params(&mut self, odds: u32) -> CertificateParams {
+    fn params(&mut self, flaw_odds: u32) -> CertificateParams {
         let mut params = CertificateParams::default();
         params.not_before = date_time_ymd(2020, 1, 1);
         params.not_after = date_time_ymd(2100, 1, 1);
-        if self.one_in(odds) {
+        if self.one_in(flaw_odds) {
             params.not_after = date_time_ymd(2021, 1, 1);
         }
-        if self.one_in(odds) {
+        if self.one_in(flaw_odds) {
             params.not_before = date_time_ymd(2099, 1, 1);
         }
-        if self.one_in(odds) {
+        if self.one_in(flaw_odds) {
             let mut extension =
                 CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 99], vec![5, 0]);
             extension.set_criticality(self.one_in(2));
@@ -124,7 +119,7 @@ impl Maker {
         some
     }
 
-    fn authority(&mut self, above: Option<&Authority>) -> Authority {
+    fn authority(&mut self, parent: Option<&Authority>) -> Authority {
         let mut params = self.params(30);
         let name = self.pick(AUTHORITIES);
         params.distinguished_name.push(DnType::CommonName, name);
@@ -141,6 +136,7 @@ impl Maker {
             2..5 => vec![],
             _ => vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign],
         };
+
         if self.one_in(6) {
             let constraints = NameConstraints {
                 permitted_subtrees: self.subtrees(),
@@ -150,13 +146,14 @@ impl Maker {
                 || !constraints.excluded_subtrees.is_empty();
             params.name_constraints = has_some.then_some(constraints);
         }
+
         let key = KeyPair::generate().unwrap();
-        let issuer = match above {
-            Some(above) => CertifiedIssuer::signed_by(params, key, &above.issuer),
+        let issuer = match parent {
+            Some(parent) => CertifiedIssuer::signed_by(params, key, &parent.issuer),
             None => CertifiedIssuer::self_signed(params, key),
         };
         let issuer = issuer.unwrap();
-        let signer = above.map_or(issuer.key(), |above| above.issuer.key());
+        let signer = parent.map_or(issuer.key(), |parent| parent.issuer.key());
         let der = issuer.as_ref().der();
         let der = if self.one_in(12) {
             version_1(der, signer)
@@ -167,11 +164,13 @@ impl Maker {
     }
 
     /// A leaf, and whether it was corrupted.
-    fn leaf(&mut self, above: &Authority) -> (Vec<u8>, bool) {
+    fn leaf(&mut self, parent: &Authority) -> (Vec<u8>, bool) {
         let mut params = self.params(30);
         let count = self.rng.random_range(0..4);
-        let names = NAMES.choose_multiple(&mut self.rng, count);
-        let mut names: Vec<String> = names.map(|&name| name.to_owned()).collect();
+        let mut names: Vec<String> = NAMES
+            .choose_multiple(&mut self.rng, count)
+            .map(|&name| name.to_owned())
+            .collect();
         // Often include the host that is dialed below.
         if self.one_in(2) {
             names.push(HOSTS[0].to_owned());
@@ -186,8 +185,9 @@ impl Maker {
         if self.one_in(4) {
             params.serial_number = Some(SerialNumber::from(vec![0x7f; 30]));
         }
-        let signer = above.issuer.key();
-        let leaf = params.signed_by(&self.key, &above.issuer).unwrap();
+
+        let signer = parent.issuer.key();
+        let leaf = params.signed_by(&self.key, &parent.issuer).unwrap();
         if self.one_in(8) {
             return (version_1(leaf.der(), signer), false);
         }
@@ -196,53 +196,60 @@ impl Maker {
             let mut parts = parts(leaf.der());
             let algorithm = parts[2].clone();
             let time = |text: &str| forge::value(0x17, text.as_bytes());
-            let (from, until) = (time("2001010000Z"), time("491231235959+0100"));
-            let (at, new) = self.pick(&[
+            let from = time("2001010000Z");
+            let until = time("491231235959+0100");
+            let (index, new) = self.pick(&[
+                // The serial number: zero, negative, and with a leading zero.
                 (1, forge::value(2, &[0])),
                 (1, forge::value(2, &[0x80])),
                 (1, forge::value(2, &[0, 1])),
+                // An unknown signature algorithm.
                 (2, forge::value(0x30, &[6, 1, 42])),
+                // A validity without seconds, and with a time zone.
                 (4, forge::value(0x30, &[from, until].concat())),
             ]);
-            parts[at] = new;
+            parts[index] = new;
             return (forge::sign(&parts, &algorithm, signer), false);
         }
         if self.one_in(4) {
             let mut parts = parts(leaf.der());
             let algorithm = parts[2].clone();
             let part = self.rng.random_range(0..parts.len());
-            let at = self.rng.random_range(0..parts[part].len());
-            parts[part][at] ^= 1 << self.rng.random_range(0..8);
+            let index = self.rng.random_range(0..parts[part].len());
+            parts[part][index] ^= 1 << self.rng.random_range(0..8);
             return (forge::sign(&parts, &algorithm, signer), true);
         }
         (leaf.der().to_vec(), false)
     }
 
     /// A verification request in the format of `certtool`.
-    fn question(&mut self) -> Question {
+    fn case(&mut self) -> Case {
         let root = self.authority(None);
         let other = self.authority(None);
-        let mut between = Vec::new();
+        let mut intermediates = Vec::new();
         for _ in 0..self.pick(&[0, 0, 0, 1, 1, 2]) {
-            between.push(self.authority(Some(between.last().unwrap_or(&root))));
+            intermediates.push(self.authority(Some(intermediates.last().unwrap_or(&root))));
         }
-        let (leaf, is_noisy) = self.leaf(between.last().unwrap_or(&root));
+        let (leaf, is_corrupted) = self.leaf(intermediates.last().unwrap_or(&root));
+
         let mut trusted = vec![other.der];
         match self.rng.random_range(0..20) {
             0 => {}
             1 => trusted.push(leaf.clone()),
-            2 => trusted.extend(between.first().map(|between| between.der.clone())),
+            2 => trusted.extend(intermediates.first().map(|first| first.der.clone())),
             _ => trusted.push(root.der),
         }
+
         let mut sent = vec![leaf];
-        for between in between {
+        for intermediate in intermediates {
             if !self.one_in(20) {
-                let at = self.rng.random_range(1..=sent.len());
-                sent.insert(at, between.der);
+                let index = self.rng.random_range(1..=sent.len());
+                sent.insert(index, intermediate.der);
             }
         }
-        let text = |all: Vec<Vec<u8>>| all.iter().map(|one| pem(one)).collect();
-        Question {
+
+        let text = |all: Vec<Vec<u8>>| all.iter().map(|der| pem(der)).collect();
+        Case {
             trusted: text(trusted),
             sent: text(sent),
             host: match self.rng.random_range(0..3) {
@@ -250,20 +257,20 @@ impl Maker {
                 1 => HOSTS[0].to_owned(),
                 _ => self.pick(HOSTS).to_owned(),
             },
-            is_noisy,
+            is_corrupted,
         }
     }
 }
 
-struct Question {
+struct Case {
     trusted: String,
     sent: String,
     /// Empty for a client.
     host: String,
-    is_noisy: bool,
+    is_corrupted: bool,
 }
 
-impl Question {
+impl Case {
     fn verify(&self, key: &str) -> Result<(), String> {
         let verified = if self.host.is_empty() {
             tls::check_client(&self.trusted, &self.sent, key)
@@ -275,56 +282,60 @@ impl Question {
 }
 
 #[test]
-fn cairn_trusts_what_go_trusts() {
-    let (count, seed) = (setting("CAIRN_CHAINS", 3000), setting("CAIRN_SEED", 1));
+fn chain_verification_matches_go() {
+    let count = setting("CAIRN_CHAINS", 3000);
+    let seed = setting("CAIRN_SEED", 1);
     println!("CAIRN_SEED={seed} CAIRN_CHAINS={count}");
-    let mut maker = Maker {
+    let mut generator = Generator {
         rng: StdRng::seed_from_u64(seed),
         key: KeyPair::generate().unwrap(),
     };
-    let key = maker.key.serialize_pem();
-    let questions: Vec<Question> = (0..count).map(|_| maker.question()).collect();
-    let mut asked = String::new();
-    for Question {
+    let key = generator.key.serialize_pem();
+    let cases: Vec<Case> = (0..count).map(|_| generator.case()).collect();
+
+    let mut input = String::new();
+    for Case {
         trusted,
         sent,
         host,
         ..
-    } in &questions
+    } in &cases
     {
         let line = json!({ "Trusted": trusted, "Sent": sent, "Host": host });
-        asked.push_str(&format!("{line}\n"));
+        input.push_str(&format!("{line}\n"));
     }
+
     let mut child = Command::new(tool("certtool"))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut to = child.stdin.take().unwrap();
-    let writing = std::thread::spawn(move || to.write_all(asked.as_bytes()).unwrap());
+    let mut stdin = child.stdin.take().unwrap();
+    let writing = std::thread::spawn(move || stdin.write_all(input.as_bytes()).unwrap());
     let output = child.wait_with_output().unwrap();
     writing.join().unwrap();
     assert!(output.status.success());
-    let answers = String::from_utf8(output.stdout).unwrap();
-    let answers: Vec<&str> = answers.lines().collect();
-    assert_eq!(answers.len(), questions.len());
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    let verdicts: Vec<&str> = stdout.lines().collect();
+    assert_eq!(verdicts.len(), cases.len());
+
     let mut accepted = 0;
-    for (question, by_go) in questions.iter().zip(answers) {
-        let by_cairn = question.verify(&key);
+    for (case, by_go) in cases.iter().zip(verdicts) {
+        let by_cairn = case.verify(&key);
         accepted += usize::from(by_go.is_empty());
         // For such unusual encodings Go may accept more than Cairn, but never less.
-        let is_alike = if question.is_noisy {
+        let agrees_with_go = if case.is_corrupted {
             by_cairn.is_err() || by_go.is_empty()
         } else {
             by_cairn.is_ok() == by_go.is_empty()
         };
         assert!(
-            is_alike,
+            agrees_with_go,
             "for {:?} Go says {by_go:?}, Cairn {by_cairn:?}; trusted:\n{}sent:\n{}",
-            question.host, question.trusted, question.sent
+            case.host, case.trusted, case.sent
         );
     }
     // Both outcomes must be common, or the comparison proves little.
     println!("{accepted} of {count} accepted");
-    assert!((questions.len() / 10..questions.len() * 9 / 10).contains(&accepted));
+    assert!((cases.len() / 10..cases.len() * 9 / 10).contains(&accepted));
 }

@@ -1,46 +1,46 @@
 //! Non-standard certificates and CAs that exist in practice, revoked members, and the log lines for rejected
 //! connections, compared with real etcd.
 
-use e2e::{Make, Process};
+use e2e::{Process, Variant};
 use serde_json::Value;
 
 use super::*;
 
 /// Clients authenticate as users with non-standard certificates.
 #[test]
-fn users_are_known_by_odd_certificates() {
-    let files = Files::new();
-    let root = |file: &str, make: Make| Client {
-        ca: files.bundle.clone(),
-        shown: Some(files.issue(
+fn nonstandard_certificates_authenticate_users() {
+    let pki = Pki::new();
+    let root = |file: &str, variant: Variant| Client {
+        ca: pki.bundle.clone(),
+        identity: Some(pki.issue(
             file,
             &Issue {
                 name: "root",
-                make,
+                variant,
                 ..Issue::default()
             },
         )),
     };
-    let usual = root("usual", Make::Usual);
+    let usual = root("usual", Variant::Normal);
     let odd = [
-        ("version-1", Make::Version1),
-        ("marked-as-ca", Make::Ca),
-        ("long-serial", Make::LongSerial),
-    ];
-    let odd = odd.map(|(file, make)| (file, root(file, make)));
+        ("version-1", Variant::Version1),
+        ("marked-as-ca", Variant::Ca),
+        ("long-serial", Variant::LongSerial),
+    ]
+    .map(|(file, variant)| (file, root(file, variant)));
     for kind in [Kind::Etcd, Kind::Cairn] {
         let name = format!("{kind:?}");
-        let flags = files.mutual(&files.certificate(&name));
-        let server = start(&Member::new(kind, &name).with_tls(flags), files.path());
+        let flags = pki.mutual_tls_flags(&pki.certificate(&name));
+        let server = start(&Member::new(kind, &name).with_tls(flags), pki.path());
         for arguments in [
             &["user", "add", "root", "--no-password"][..],
             &["user", "grant-role", "root", "root"],
             &["auth", "enable"],
         ] {
-            ctl(&usual, server.url(), arguments);
+            etcdctl_ok(&usual, server.url(), arguments);
         }
         for (file, client) in &odd {
-            let users = ctl(client, server.url(), &["user", "list"]);
+            let users = etcdctl_ok(client, server.url(), &["user", "list"]);
             assert_eq!(users.trim(), "root", "{file} at {kind:?}");
         }
     }
@@ -49,53 +49,53 @@ fn users_are_known_by_odd_certificates() {
 /// A CA bundle grows with each rotation, and expired CAs are often left in it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_cas_are_not_trusted() {
-    let files = Files::new();
+    let pki = Pki::new();
     let old = Authority::until("old", 2021);
     replace(
-        &files.bundle,
-        format!("{}{}", old.pem(), files.ca.pem()).as_bytes(),
+        &pki.bundle,
+        format!("{}{}", old.pem(), pki.ca.pem()).as_bytes(),
     );
-    let client = files.client();
+    let client = pki.client();
     let by_old = Client {
-        shown: Some(old.issue(files.path(), "by-old", &Issue::default())),
+        identity: Some(old.issue(pki.path(), "by-old", &Issue::default())),
         ..client.clone()
     };
     for kind in [Kind::Etcd, Kind::Cairn] {
         let name = format!("{kind:?}");
-        let flags = files.mutual(&files.certificate(&name));
-        let server = start(&Member::new(kind, &name).with_tls(flags), files.path());
-        ctl(&client, server.url(), &["put", "k", "v"]);
+        let flags = pki.mutual_tls_flags(&pki.certificate(&name));
+        let server = start(&Member::new(kind, &name).with_tls(flags), pki.path());
+        etcdctl_ok(&client, server.url(), &["put", "k", "v"]);
         let refused = get(&by_old, port(server.url()), "/version").await;
-        assert!(!refused.is_ok_and(|answer| answer.contains("etcdserver")));
+        assert!(!refused.is_ok_and(|response| response.contains("etcdserver")));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_with_odd_certificates_form_a_cluster() {
-    let files = Files::new();
-    let issue = |file: &str, make: Make| {
+async fn members_with_nonstandard_certificates_form_cluster() {
+    let pki = Pki::new();
+    let issue = |file: &str, variant: Variant| {
         let issue = Issue {
-            make,
+            variant,
             ..Issue::default()
         };
-        files.issue(file, &issue)
+        pki.issue(file, &issue)
     };
     // Server certificates need host names, which version 1 lacks. So version 1 is used for the client side.
-    let calls = issue("calls", Make::Version1);
+    let calls = issue("calls", Variant::Version1);
     let members = [
-        ("a", Kind::Etcd, Make::LongSerial),
-        ("b", Kind::Cairn, Make::Ca),
-        ("c", Kind::Cairn, Make::LongSerial),
-    ];
-    let members = members.map(|(name, kind, make)| {
-        let mut flags = files.mutual(&issue(name, make));
+        ("a", Kind::Etcd, Variant::LongSerial),
+        ("b", Kind::Cairn, Variant::Ca),
+        ("c", Kind::Cairn, Variant::LongSerial),
+    ]
+    .map(|(name, kind, variant)| {
+        let mut flags = pki.mutual_tls_flags(&issue(name, variant));
         flags.push(flag("peer-client-cert-file", &calls.certificate));
         flags.push(flag("peer-client-key-file", &calls.key));
         Member::new(kind, name).with_tls(flags)
     });
-    let servers = Server::found(files.path(), &members);
+    let servers = Server::found(pki.path(), &members);
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
-    agree(&files.client(), &urls).await;
+    agree(&pki.client(), &urls).await;
     for server in &servers {
         let log = server.log();
         assert!(!log.contains("rejected connection on peer"), "{log}");
@@ -105,31 +105,32 @@ async fn members_with_odd_certificates_form_a_cluster() {
 /// The revocation list is also checked when a member dials a peer. Otherwise a leader would keep sending all writes to
 /// a member whose key was stolen.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_revoked_member_is_not_called() {
-    let files = Files::new();
-    let client = files.client();
-    let list = files.path().join("crl");
-    replace(&list, &files.ca.revoke(&[]));
+async fn revoked_member_is_not_dialed() {
+    let pki = Pki::new();
+    let client = pki.client();
+    let crl = pki.path().join("crl");
+    replace(&crl, &pki.ca.revoke(&[]));
     let members = [("a", 11), ("b", 12), ("c", 13)].map(|(name, serial)| {
         let issue = Issue {
             serial,
             ..Issue::default()
         };
-        let mut flags = files.mutual(&files.issue(name, &issue));
+        let mut flags = pki.mutual_tls_flags(&pki.issue(name, &issue));
         // The member with the stolen key has no revocation list.
         if name != "c" {
-            flags.push(flag("peer-crl-file", &list));
+            flags.push(flag("peer-crl-file", &crl));
         }
         Member::new(Kind::Cairn, name).with_tls(flags)
     });
-    let mut servers = Server::found(files.path(), &members);
+    let mut servers = Server::found(pki.path(), &members);
     let urls: Vec<String> = servers
         .iter()
         .map(|server| server.url().to_owned())
         .collect();
-    replace(&list, &files.ca.revoke(&[13]));
+
+    replace(&crl, &pki.ca.revoke(&[13]));
     for server in &servers[..2] {
-        wait_for(server, "reloaded TLS files").await;
+        wait_for_log(server, "reloaded TLS files").await;
     }
     // Existing connections stay open, so force new ones.
     servers[2].kill();
@@ -140,11 +141,13 @@ async fn a_revoked_member_is_not_called() {
         eventually("both ways", async || {
             let log = server.log();
             let lines = || log.lines().filter(|line| line.contains(revoked));
-            let (from, to) = (
-                lines().any(|line| line.contains(rejected)),
-                lines().any(|line| !line.contains(rejected)),
-            );
-            if from && to { Ok(()) } else { Err((from, to)) }
+            let is_inbound_rejected = lines().any(|line| line.contains(rejected));
+            let is_outbound_rejected = lines().any(|line| !line.contains(rejected));
+            if is_inbound_rejected && is_outbound_rejected {
+                Ok(())
+            } else {
+                Err((is_inbound_rejected, is_outbound_rejected))
+            }
         })
         .await;
     }
@@ -156,44 +159,46 @@ async fn a_revoked_member_is_not_called() {
 
 /// A proxy has one revocation list, and checks members against it too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_revoked_member_is_not_called_by_a_proxy() {
-    let files = Files::new();
+async fn proxy_does_not_dial_revoked_member() {
+    let pki = Pki::new();
     let issue = Issue {
         serial: 21,
         ..Issue::default()
     };
-    let revoked = files.issue("revoked", &issue);
-    let pair = |shown: &KeyFiles, prefix: &str| {
+    let revoked = pki.issue("revoked", &issue);
+    let pair = |identity: &KeyFiles, prefix: &str| {
         [
-            flag(&format!("{prefix}cert-file"), &shown.certificate),
-            flag(&format!("{prefix}key-file"), &shown.key),
+            flag(&format!("{prefix}cert-file"), &identity.certificate),
+            flag(&format!("{prefix}key-file"), &identity.key),
         ]
     };
     let flags = [pair(&revoked, ""), pair(&revoked, "peer-")].concat();
     let member = Member::new(Kind::Cairn, "m").with_tls(flags);
-    let server = start(&member, files.path());
-    let list = files.path().join("crl");
-    replace(&list, &files.ca.revoke(&[21]));
+    let server = start(&member, pki.path());
+
+    let crl = pki.path().join("crl");
+    replace(&crl, &pki.ca.revoke(&[21]));
     let port = free_port();
     let mut arguments = vec![
         "grpc-proxy".to_owned(),
         "start".to_owned(),
         format!("--listen-addr=127.0.0.1:{port}"),
         format!("--endpoints={}", server.url()),
-        flag("cacert", &files.bundle),
-        flag("client-crl-file", &list),
+        flag("cacert", &pki.bundle),
+        flag("client-crl-file", &crl),
     ];
-    arguments.extend(pair(&files.certificate("proxy"), ""));
-    let mut proxy = Process::cairn(&files.path().join("proxy.log"), &arguments, &[]);
+    arguments.extend(pair(&pki.certificate("proxy"), ""));
+    let mut proxy = Process::cairn(&pki.path().join("proxy.log"), &arguments, &[]);
     proxy.wait_for("started gRPC proxy");
+
     let client = Client {
-        ca: files.bundle.clone(),
-        shown: None,
+        ca: pki.bundle.clone(),
+        identity: None,
     };
     let url = format!("https://127.0.0.1:{port}");
     let refused = put(&client, &url, "k").await.unwrap_err();
     assert!(refused.message().contains("serial 15 revoked"), "{refused}");
-    replace(&list, &files.ca.revoke(&[]));
+    replace(&crl, &pki.ca.revoke(&[]));
     eventually("put", async || put(&client, &url, "k").await).await;
 }
 
@@ -219,27 +224,23 @@ fn rejection(server: &Server) -> Option<Value> {
     Some(fields)
 }
 
-/// Scripts and users search for etcd's messages.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejected_members_are_logged_as_by_etcd() {
-    let files = Files::new();
-    let list = files.path().join("crl");
-    replace(&list, &files.ca.revoke(&[200]));
-    let shown = |file: &str, issue: Issue| Some(files.issue(file, &issue));
+/// Certificates that a peer listener must reject, each with a label. The CRL must have serial 200.
+fn rejected_certificates(pki: &Pki) -> [(&'static str, Option<KeyFiles>); 8] {
+    let identity = |file: &str, issue: Issue| Some(pki.issue(file, &issue));
     let other = Authority::new("ca");
-    let cases = [
+    [
         ("none", None),
         (
             "foreign",
-            Some(other.issue(files.path(), "foreign", &Issue::default())),
+            Some(other.issue(pki.path(), "foreign", &Issue::default())),
         ),
         (
             "unknown",
-            Some(Authority::new("unknown").issue(files.path(), "unknown", &Issue::default())),
+            Some(Authority::new("unknown").issue(pki.path(), "unknown", &Issue::default())),
         ),
         (
             "expired",
-            shown(
+            identity(
                 "expired",
                 Issue {
                     until: 2021,
@@ -249,7 +250,7 @@ async fn rejected_members_are_logged_as_by_etcd() {
         ),
         (
             "for servers",
-            shown(
+            identity(
                 "for-servers",
                 Issue {
                     for_clients: false,
@@ -259,7 +260,7 @@ async fn rejected_members_are_logged_as_by_etcd() {
         ),
         (
             "revoked",
-            shown(
+            identity(
                 "revoked",
                 Issue {
                     serial: 200,
@@ -269,7 +270,7 @@ async fn rejected_members_are_logged_as_by_etcd() {
         ),
         (
             "another address",
-            shown(
+            identity(
                 "address",
                 Issue {
                     hosts: vec!["10.1.2.3"],
@@ -279,7 +280,7 @@ async fn rejected_members_are_logged_as_by_etcd() {
         ),
         (
             "another host",
-            shown(
+            identity(
                 "host",
                 Issue {
                     hosts: vec!["a.invalid", "*.b.invalid"],
@@ -287,44 +288,59 @@ async fn rejected_members_are_logged_as_by_etcd() {
                 },
             ),
         ),
-    ];
+    ]
+}
+
+/// Scripts and users search for etcd's messages.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejected_members_are_logged_as_by_etcd() {
+    let pki = Pki::new();
+    let list = pki.path().join("crl");
+    replace(&list, &pki.ca.revoke(&[200]));
+    let cases = rejected_certificates(&pki);
+
     let mut logged = Vec::new();
     for kind in [Kind::Etcd, Kind::Cairn] {
         let name = format!("{kind:?}");
-        let mut flags = files.mutual(&files.certificate(&name));
+        let mut flags = pki.mutual_tls_flags(&pki.certificate(&name));
         flags.push(flag("peer-crl-file", &list));
         let member = Member::new(kind, &name).with_tls(flags);
-        let server = start(&member, files.path());
+        let server = start(&member, pki.path());
         let port = port(member.peer_url());
-        let mut all = Vec::new();
-        let mut note = async |what: &'static str| {
-            let before = all.last().map(|(_, fields): &(&str, Value)| fields.clone());
+
+        let mut rejections = Vec::new();
+        let mut record_rejection = async |what: &'static str| {
+            let before = rejections
+                .last()
+                .map(|(_, fields): &(&str, Value)| fields.clone());
             let fields = eventually(what, async || match rejection(&server) {
                 Some(fields) if Some(&fields) != before.as_ref() => Ok(fields),
                 _ => Err("nothing new is logged"),
             });
-            all.push((what, fields.await));
+            rejections.push((what, fields.await));
         };
+
         let mut plain = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         let request = b"GET /version HTTP/1.1\r\nHost: h\r\n\r\n";
         plain.write_all(request).await.unwrap();
-        note("plain HTTP").await;
-        for (what, shown) in &cases {
+        record_rejection("plain HTTP").await;
+        for (what, identity) in &cases {
             let client = Client {
-                ca: files.bundle.clone(),
-                shown: shown.clone(),
+                ca: pki.bundle.clone(),
+                identity: identity.clone(),
             };
             let _ = get(&client, port, "/version").await;
-            note(what).await;
+            record_rejection(what).await;
         }
         // Here the client rejects the server.
-        let ca = files.path().join("other.crt");
+        let ca = pki.path().join("other.crt");
         replace(&ca, Authority::new("other").pem().as_bytes());
-        let client = Client { ca, shown: None };
+        let client = Client { ca, identity: None };
         let _ = get(&client, port, "/version").await;
-        note("refused by the client").await;
-        logged.push(all);
+        record_rejection("refused by the client").await;
+        logged.push(rejections);
     }
+
     for (etcd, cairn) in logged[0].iter().zip(&logged[1]) {
         let mut cairn = cairn.clone();
         // Cairn logs the certificate's names whenever there is one. etcd does so only if it rejects the certificate
@@ -345,8 +361,8 @@ async fn rejected_members_are_logged_as_by_etcd() {
 /// An address may have several names, and the wildcard may match only the last one. In Kubernetes, a pod has a name for
 /// each Service that selects it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_names_of_an_address_count() {
-    let files = Files::new();
+async fn peer_certificate_may_match_any_reverse_dns_name() {
+    let pki = Pki::new();
     let cases = [
         ("fits", vec!["*.members.test"], true),
         ("too", vec!["third.test"], true),
@@ -359,21 +375,23 @@ async fn all_names_of_an_address_count() {
             ..Issue::default()
         };
         Client {
-            ca: files.bundle.clone(),
-            shown: Some(files.issue(file, &issue)),
+            ca: pki.bundle.clone(),
+            identity: Some(pki.issue(file, &issue)),
         }
     });
-    let own = Client {
-        ca: files.bundle.clone(),
-        shown: Some(files.certificate("own")),
+
+    let probe = Client {
+        ca: pki.bundle.clone(),
+        identity: Some(pki.certificate("own")),
     };
-    let hosts = files.path().join("hosts");
+    let hosts = pki.path().join("hosts");
     let names = "127.0.0.1 localhost first.test\n127.0.0.1 a.members.test third.test\n";
     fs::write(&hosts, names).unwrap();
     for kind in [Kind::Etcd, Kind::Cairn] {
-        let (peer, client) = (free_port(), free_port());
+        let peer = free_port();
+        let client = free_port();
         let data = tempfile::tempdir().unwrap();
-        let mut flags = files.mutual(&files.certificate("server"));
+        let mut flags = pki.mutual_tls_flags(&pki.certificate("server"));
         flags.extend([
             flag("data-dir", data.path()),
             format!("--listen-peer-urls=https://127.0.0.1:{peer}"),
@@ -382,6 +400,7 @@ async fn all_names_of_an_address_count() {
             format!("--listen-client-urls=https://127.0.0.1:{client}"),
             format!("--advertise-client-urls=https://127.0.0.1:{client}"),
         ]);
+
         // Needs root, for a mount that only the server sees.
         let mut server = Command::new("/usr/bin/unshare")
             .args(["-m", "/bin/sh", "-c"])
@@ -392,17 +411,18 @@ async fn all_names_of_an_address_count() {
             .env_clear()
             // Otherwise Go might use the C library's resolver, which returns one name.
             .env("GODEBUG", "netdns=go")
-            .stderr(fs::File::create(files.path().join("hosts.log")).unwrap())
+            .stderr(fs::File::create(pki.path().join("hosts.log")).unwrap())
             .spawn()
             .unwrap();
-        eventually("ready", async || get(&own, peer, "/version").await).await;
-        let mut let_in = [false; 3];
-        for (client, is_in) in cases.iter().zip(&mut let_in) {
-            let answer = get(client, peer, "/version").await;
-            *is_in = answer.is_ok_and(|answer| answer.contains("etcdserver"));
+
+        eventually("ready", async || get(&probe, peer, "/version").await).await;
+        let mut accepted = [false; 3];
+        for (client, is_accepted) in cases.iter().zip(&mut accepted) {
+            let response = get(client, peer, "/version").await;
+            *is_accepted = response.is_ok_and(|response| response.contains("etcdserver"));
         }
         server.kill().unwrap();
         server.wait().unwrap();
-        assert_eq!(let_in, expected, "{kind:?}");
+        assert_eq!(accepted, expected, "{kind:?}");
     }
 }
