@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use e2e::{
     Kind, Member, Server,
-    client::{agree, short},
+    client::{short_log_flags, wait_for_equal_hashes},
     load::{Load, Options, Targets},
     previous::{self, Release},
 };
@@ -23,7 +23,7 @@ async fn upgrade(before: Release) {
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| {
         let member = Member::new(Kind::CairnBefore(before), name);
-        member.with_flags(short(Kind::Cairn))
+        member.with_flags(short_log_flags(Kind::Cairn))
     });
     let all: Vec<&Member> = members.iter().collect();
     let mut servers = Server::found(folder.path(), &members);
@@ -40,14 +40,14 @@ async fn upgrade(before: Release) {
         }
         assert!(server.stop().success());
         let upgraded = member.clone().with_kind(Kind::Cairn);
-        let upgraded = upgraded.with_flags(short(Kind::Cairn));
+        let upgraded = upgraded.with_flags(short_log_flags(Kind::Cairn));
         *server = upgraded.launch(folder.path(), &all, "existing");
         server.wait_ready();
         targets.set(member.name(), server);
     }
     let verdict = load.finish().await;
     println!("{verdict:?}");
-    agree(&urls_of(&servers)).await;
+    wait_for_equal_hashes(&urls_of(&servers)).await;
     // The new version also restarts on its own data.
     for server in &mut servers {
         server.kill();
@@ -56,7 +56,7 @@ async fn upgrade(before: Release) {
         server.relaunch();
     }
     servers.iter_mut().for_each(Server::wait_ready);
-    agree(&urls_of(&servers)).await;
+    wait_for_equal_hashes(&urls_of(&servers)).await;
 }
 
 fn urls_of(servers: &[Server]) -> Vec<&str> {

@@ -59,7 +59,7 @@ async fn a_lease_is_renewed_and_keys_are_read_while_one_entry_is_applied() {
     assert!(
         server
             .failpoints()
-            .tell("beforeApplyOneEntryNormal", "1*sleep(6000)")
+            .enable("beforeApplyOneEntryNormal", "1*sleep(6000)")
     );
     let delete = DeleteRangeRequest {
         key: "a".into(),
@@ -94,7 +94,7 @@ async fn hashes_of_compactions_do_not_pile_up() {
     assert!(
         server
             .failpoints()
-            .tell("compactBeforeHash", "1*sleep(6000)")
+            .enable("compactBeforeHash", "1*sleep(6000)")
     );
     let mut kv = KvClient::new(channel(server.url()));
     let count = |text: &str| server.log().matches(text).count();

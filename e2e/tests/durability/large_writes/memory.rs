@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use e2e::{
     Kind, Member, Process, Server,
-    client::{LIMIT, agree, endpoint, eventually, status},
+    client::{LIMIT, endpoint, eventually, status, wait_for_equal_hashes},
     process::Memory,
     program,
 };
@@ -397,7 +397,7 @@ async fn check_memory(seed: u64, data_bytes: usize) {
     restart(&mut servers[1]).await;
     faults.check("a replay", &servers).await;
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
-    tokio::time::timeout(MAX_CATCH_UP, agree(&urls))
+    tokio::time::timeout(MAX_CATCH_UP, wait_for_equal_hashes(&urls))
         .await
         .unwrap();
     assert!(faults.0.is_empty(), "CAIRN_SEED={seed}: {:#?}", faults.0);

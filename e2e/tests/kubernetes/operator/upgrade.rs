@@ -51,7 +51,11 @@ impl Story {
         self.k8s.load_image(&operator).unwrap();
         // The images of both versions have the same name here.
         let flags = "--wait --timeout=4m --set=podAnnotations.image=new";
-        self.typed("docs/kubernetes/upgrade.md", "helm upgrade", &[("--wait", flags)]);
+        self.typed(
+            "docs/kubernetes/upgrade.md",
+            "helm upgrade",
+            &[("--wait", flags)],
+        );
         self.wait_condition("db", "MembersUpdated", "True");
         self.wait_ready("db", 3);
         load.wait(100);
@@ -101,13 +105,17 @@ impl Story {
         let watched =
             format!("--wait --timeout=4m '--set=crds.enabled=false,watchNamespaces={{{NS}}}'");
         let own: [(&str, &str); 2] = [("REGISTRY", "cairn.test"), ("--wait", &watched)];
-        self.typed("docs/start/kubernetes.md", "helm install cairn-operator", &own);
+        self.typed(
+            "docs/start/kubernetes.md",
+            "helm install cairn-operator",
+            &own,
+        );
         let one = [("replicas=5", "replicas=1")];
         self.typed("docs/kubernetes/configuration.md", "scale etcd/db", &one);
         self.wait_ready("db", 1);
         let log = self
             .k8s
-            .must(&["logs", OPERATOR_NS, OPERATOR_PODS, "--tail=-1"])
+            .kubectl_ok(&["logs", OPERATOR_NS, OPERATOR_PODS, "--tail=-1"])
             .unwrap();
         assert!(log.contains("db"), "{log}");
         assert!(!log.to_lowercase().contains("forbidden"), "{log}");
