@@ -49,8 +49,9 @@ impl Config {
             max_inflight: 512,
             max_uncommitted_bytes: 64 << 20,
             max_committed_bytes_per_output: 8 << 20,
-            max_unapplied_bytes: 64 << 20,
-            max_unpersisted_bytes: 128 << 20,
+            max_unapplied_bytes: 32 << 20,
+            // A follower that the quorum needs is never further behind than the leader's uncommitted entries.
+            max_unpersisted_bytes: 64 << 20,
             cache_bytes: 32 << 20,
         }
     }
