@@ -5,7 +5,7 @@ CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/cairn
 export CARGO_TARGET_DIR ?= $(CACHE)/target
 
 # What `make release` builds for, amd64 or arm64. Another architecture than the machine's is cross-compiled.
-NATIVE := $(shell dpkg --print-architecture)
+NATIVE := $(subst x86_64,amd64,$(subst aarch64,arm64,$(shell uname -m)))
 RELEASE_ARCH := $(NATIVE)
 ifneq ($(RELEASE_ARCH),$(NATIVE))
 CPU_amd64 := x86_64
@@ -28,11 +28,10 @@ export ROCKSDB_STATIC := 1
 CARGO_DENY := $(CACHE)/tools/cargo-deny-0.20.2/bin/cargo-deny
 CARGO_SBOM := $(CACHE)/tools/cargo-sbom-0.10.0/bin/cargo-sbom
 
-# What the build needs beyond Rust, Go, make and git: RocksDB's C++ compiler and the library that reads its headers; for the client
-# etcd-client, which tests run, the compiler of its protocol. Then what the Kubernetes of tests and demo is made of beside its Go
-# modules: containers, their network, and the commands in the image of tools. Last the library that makes clocks jump,
-# and two commands that a minimal Debian lacks: kill and curl.
-DEBIAN_PACKAGES := g++ libclang-dev protobuf-compiler libprotobuf-dev containerd runc containernetworking-plugins nftables iproute2 busybox-static ca-certificates libfaketime procps curl
+# What tests need beyond Rust, Go, make, git and .ci/build-tools. First what the Kubernetes of tests and demo is made of beside its Go
+# modules: containers, their network, and the commands in the image of tools. Then the library that makes clocks jump, the tools that
+# build a package and make certificates, and two commands that a minimal Debian lacks: kill and curl.
+DEBIAN_PACKAGES := containerd runc containernetworking-plugins nftables iproute2 busybox-static ca-certificates libfaketime dpkg-dev openssl procps curl
 # Languages whose clients e2e runs, as command:package: any that is there will do.
 LANGUAGES := python3:python3 node:nodejs npm:npm javac:default-jdk-headless mvn:maven
 
@@ -57,13 +56,20 @@ fmt: ## Format every crate and Go package.
 	cargo fmt --all
 	gofmt -w e2e
 
+.PHONY: build-tools
+build-tools:
+	@.ci/build-tools protoc
+
 .PHONY: deps
-deps: ## Install the Debian packages that are missing, by name (needs root).
+deps: build-tools ## Install the Debian packages that tests and the demo need (root).
 	@missing=$$(for package in $(DEBIAN_PACKAGES) $(CROSS_PACKAGES); do \
 		[ "$$(dpkg-query -W -f='$${Status}' $$package 2>/dev/null)" = 'install ok installed' ] || echo $$package; done; \
 		for language in $(LANGUAGES); do command -v $${language%%:*} >/dev/null || echo $${language##*:}; done; \
 		python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv); \
 	if [ -n "$$missing" ]; then \
+		if [ $$EUID -ne 0 ] || ! command -v apt-get >/dev/null; then \
+			echo "This target needs Debian, and as root: apt-get install" $$missing >&2; \
+			echo "'make run' and 'make check' need neither." >&2; exit 1; fi; \
 		echo "installing" $$missing; \
 		apt-get update -qq; \
 		DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $$missing; \
@@ -74,7 +80,7 @@ deps: ## Install the Debian packages that are missing, by name (needs root).
 env: ## Print what a shell needs to run cargo as make does: eval "$$(make -s env)".
 	@printf "export %s='%s'\n" CARGO_TARGET_DIR '$(CARGO_TARGET_DIR)' ROCKSDB_LIB_DIR '$(ROCKSDB_LIB_DIR)' ROCKSDB_STATIC 1
 
-$(ROCKSDB)/librocksdb.a: | deps
+$(ROCKSDB)/librocksdb.a: | build-tools
 	env -u ROCKSDB_LIB_DIR CXX=$(CURDIR)/.ci/unity-cxx CARGO_TARGET_DIR=$(CACHE)/tools/target cargo build --locked $(CROSS_FLAGS) -p rocksdb
 	mkdir -p $(ROCKSDB)
 	cp "$$(ls -t $(CACHE)/tools/target/$(RUST_TARGET)/debug/build/librocksdb-sys-*/out/librocksdb.a | head -n 1)" $@.part
@@ -86,6 +92,7 @@ lint: deps $(ROCKSDB)/librocksdb.a $(CARGO_DENY) ## Formatting, wording, clippy,
 	cargo fmt --all --check
 	@unformatted=$$(gofmt -l e2e); if [ -n "$$unformatted" ]; then echo "gofmt these:" $$unformatted; exit 1; fi
 	cd e2e && go vet -trimpath ./... && go mod tidy -diff
+	cd e2e/actionlint && go mod tidy -diff && go tool actionlint ../../.github/workflows/*.yml
 	cd e2e/etcd35 && go mod tidy -diff
 	cd e2e/etcd3512 && go mod tidy -diff
 	cd e2e/etcd36 && go mod tidy -diff
@@ -139,9 +146,24 @@ release-server-trained: bench-client
 	.ci/pgo $(CACHE)/pgo $(PROGRAMS)/bench --train
 	@$(call split,$(CACHE)/pgo/cairn,cairn)
 
+# The parts of RocksDB that Cairn does not call.
+UNUSED_IN_ROCKSDB := tools/|test_util/transaction|utilities/(agg_merge|backup|blob_db|cache_dump|cassandra|counted_fs|debug|env_mirror|fault_injection|leveldb_options|option_change_migration|persistent_cache|secondary_index|simulator_cache|sorted_run_builder|transactions|trie_index|ttl)
+.PHONY: server
+server: ## Build only the server, for a first look, as target/cairn (no root, no Go).
+	@.ci/build-tools
+	env -u ROCKSDB_LIB_DIR CXX=$(CURDIR)/.ci/unity-cxx UNITY_SKIP='$(UNUSED_IN_ROCKSDB)' cargo build --locked --profile quick -p cairn --bin cairn
+	@mkdir -p target && ln -sf $(abspath $(CARGO_TARGET_DIR))/quick/cairn target/cairn
+
 .PHONY: run
-run: build ## Start a server on port 2379 with its data in default.etcd.
-	exec $(PROGRAMS)/cairn
+run: server ## Build the server, and start it on port 2379 with its data in default.etcd (no root, no Go).
+	exec target/cairn
+
+.PHONY: check
+check: build-tools $(ROCKSDB)/librocksdb.a ## Check formats, wording and lints, and run the unit tests (no root, no Go).
+	cargo fmt --all --check
+	.ci/words
+	cargo clippy $(CARGO_FLAGS) --all-targets -- -D warnings
+	PROPTEST_RNG_SEED=1 cargo test $(CARGO_FLAGS) --lib --quiet
 
 .PHONY: images
 images: build release ## Make the OCI archives of server, operator and test tools; no container engine is needed.
@@ -280,7 +302,7 @@ FUZZ := $(CACHE)/fuzz
 # What libFuzzer needs of the compiler, which stable Rust has. Only code for this machine is counted, no build scripts.
 FUZZ_FLAGS := --cfg fuzzing -Ccodegen-units=1 -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
 	-Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares
-FUZZ_HOST := $(shell rustc -vV | sed -n 's/^host: //p')
+FUZZ_HOST = $(shell rustc -vV | sed -n 's/^host: //p')
 .PHONY: fuzz
 fuzz: deps $(ROCKSDB)/librocksdb.a ## Fuzz each parser for a minute, or one as in TARGET=apply SECONDS=600. Failing inputs go to server/testing/fuzz/found.
 	CARGO_TARGET_DIR=$(FUZZ)/target RUSTFLAGS='$(FUZZ_FLAGS)' cargo build --locked --config profile.dev.opt-level=3 -p fuzz --target $(FUZZ_HOST)

@@ -2,3 +2,4 @@
 
 pub(crate) mod compatibility;
 pub(crate) mod direction;
+pub(crate) mod package;
