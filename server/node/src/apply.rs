@@ -12,6 +12,10 @@ use std::{
 
 use anyhow::Context;
 use crossbeam_channel::Sender;
+use datadir::{
+    database::{Engines, Source},
+    failure::Failure,
+};
 use engine::RocksEngine;
 use mvcc::{CompactionProgress, Engine};
 use parking_lot::Mutex;
@@ -36,10 +40,6 @@ use super::{
     shared::{Shared, Snapshot, StopReason},
     sweeper::{Job, Swept},
     tasks,
-};
-use crate::{
-    database::{Engines, Source},
-    failure::Failure,
 };
 
 /// Approximate maximum bytes of entries in one batch.

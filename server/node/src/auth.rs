@@ -33,8 +33,8 @@ use tracing::{info, warn};
 
 use super::{
     backend::{NodeBackend, POLL_INTERVAL, trace_failure},
-    jwt::Signer,
     shared::{Shared, Snapshot},
+    signer::Signer,
 };
 
 /// Number of random letters in a simple token, before its index.

@@ -50,7 +50,6 @@ macro_rules! expect_reply {
         }
     };
 }
-
 use expect_reply;
 
 impl NodeBackend {

@@ -190,9 +190,9 @@ async fn find_member(members: &[Member], urls: &[String]) -> Option<u64> {
     if let Some(own) = members.iter().find(is_listed) {
         return Some(own.id);
     }
-    let places = discover::resolve_urls(urls.iter()).await?;
+    let places = discovery::resolve_urls(urls.iter()).await?;
     for member in members {
-        if discover::resolve_urls(member.peer_urls.iter())
+        if discovery::resolve_urls(member.peer_urls.iter())
             .await
             .as_ref()
             == Some(&places)

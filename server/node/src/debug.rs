@@ -9,7 +9,7 @@ use axum::{
 };
 use serde_json::{Value, json};
 
-use crate::node::Node;
+use crate::Node;
 
 /// The routes below `/debug`.
 pub(crate) fn router(node: &Node) -> Router {

@@ -1,15 +1,14 @@
 //! Discovers the initial cluster from SRV records, or from keys in another cluster (v3 discovery).
 
-use address::resolve;
+use std::time::Duration;
+
 use anyhow::{Context, ensure};
 use config::{Config, Discovery, Registry, Srv};
-use discovery::Resolver;
-use std::time::Duration;
+use datadir::has_data;
+use discovery::{Resolver, resolve_urls};
 use tls::{ExpectedName, Pair, ServerName, Tls};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
-
-use crate::node::has_data;
 
 /// How long to retry member names that do not resolve. DNS records may be created together with the members.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -171,28 +170,4 @@ pub(crate) async fn check_founding(config: &Config) -> anyhow::Result<()> {
         config.initial_cluster
     );
     Ok(())
-}
-
-/// Resolves URLs to sorted pairs of scheme and address. An address is an IP with its port, or the path of a unix
-/// socket. Returns `None` if a name does not resolve.
-pub(crate) async fn resolve_urls(
-    urls: impl Iterator<Item = &String>,
-) -> Option<Vec<(String, String)>> {
-    let mut found = Vec::new();
-    for url in urls {
-        let url = config::Url::parse(url).ok()?;
-        let place = match url.socket_path() {
-            Some(path) => path,
-            None => {
-                let all = resolve(url.host_str()?, url.port_or_known_default()?)
-                    .await
-                    .ok()?;
-                let v4 = all.iter().find(|address| address.is_ipv4());
-                v4.or(all.first())?.to_string()
-            }
-        };
-        found.push((url.scheme().to_owned(), place));
-    }
-    found.sort();
-    Some(found)
 }

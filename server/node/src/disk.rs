@@ -16,6 +16,7 @@ use std::{
 };
 
 use config::Config;
+use datadir::{database::Engines, free_bytes};
 use mvcc::Engine;
 use proto::etcdserverpb::{
     AlarmRequest, AlarmType, InternalRaftRequest, alarm_request::AlarmAction,
@@ -23,10 +24,8 @@ use proto::etcdserverpb::{
 use rustix::fs::{FallocateFlags, fallocate};
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{error, info, warn};
-use wal::{OsVfs, Vfs};
 
-use super::{backend::NodeBackend, bootstrap, shared::Shared};
-use crate::database::Engines;
+use super::{backend::NodeBackend, shared::Shared};
 
 /// How often free space is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,7 +55,7 @@ pub(crate) struct Policy {
 
 impl Policy {
     pub fn of(config: &Config) -> Self {
-        let places = open::DataPaths::of(config);
+        let places = datadir::DataPaths::of(config);
         let segment = config.wal_segment_bytes;
         let flush = (engine::MEMTABLE_BYTES as u64).min(2 * segment);
         Self {
@@ -133,11 +132,6 @@ impl Policy {
         }
         reserved
     }
-}
-
-/// Bytes that are free on the disk of a folder.
-pub(crate) fn free_bytes(folder: &Path) -> io::Result<u64> {
-    OsVfs::new().free_bytes(folder)
 }
 
 fn reserve(path: &Path, bytes: u64) -> io::Result<()> {

@@ -15,9 +15,6 @@ use axum::{
 use serde_json::json;
 use tower::ServiceExt;
 
-/// The content type of the Prometheus text format.
-pub(crate) const METRICS_TYPE: &str = "text/plain; version=0.0.4";
-
 /// The router of the metrics port. It switches to the node's router after the start. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Front {
@@ -64,7 +61,9 @@ impl Front {
         let body = match path {
             "/livez" => return "ok\n".into_response(),
             // An empty page, so that a waiting member is not reported as down.
-            "/metrics" => return ([(header::CONTENT_TYPE, METRICS_TYPE)], "").into_response(),
+            "/metrics" => {
+                return ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], "").into_response();
+            }
             "/health" => format!("{{\"health\":\"false\",\"reason\":{}}}\n", json!(**why)),
             // The format of etcd's health checks.
             "/readyz" => format!("[-]started failed: {why}\n\n"),

@@ -12,8 +12,7 @@
 //! before it serves any request. Forcing twice would lose the writes in between.
 
 use std::{
-    fs::{self, File},
-    io::{ErrorKind, Write},
+    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -21,21 +20,16 @@ use std::{
 use anyhow::{Context, bail};
 use config::{Config, Guard};
 use contract::{Decision, Disk, IDENTITY_FILE, Identity, Pod, Record, Refusal, decide_start};
+use datadir::{read_identity, write_synced};
+use process::format_error;
 use tracing::{info, warn};
 
-use crate::{
-    failure,
-    front::Front,
-    node::{self, Node},
-    security::MemberTls,
-};
+use crate::{Node, front::Front, security::MemberTls};
 
 /// How often a waiting member reads its record.
 const POLL: Duration = Duration::from_millis(250);
 /// Delay before a joining member retries when no member of the cluster responds.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum size of a record or an identity file.
-const MAX_RECORD_BYTES: u64 = 64 << 10;
 
 /// Starts the node once the member may start.
 ///
@@ -56,8 +50,8 @@ pub(crate) async fn start(
                 return Ok(node);
             }
             // Pod names may not resolve yet, other members may still be starting, and the record may change.
-            Err(error) if error.is::<node::NoAnswer>() => {
-                let why = failure::describe(&error);
+            Err(error) if error.is::<crate::NoAnswer>() => {
+                let why = format_error(&error);
                 warn!(
                     error = why,
                     "no member of the cluster to join responds yet; retrying"
@@ -117,7 +111,7 @@ enum Evaluation {
 /// Evaluates the disk and the record once. Writes only if the member bootstraps or is forced.
 fn evaluate(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Evaluation> {
     let disk = Disk {
-        data: node::has_data(config)?,
+        data: datadir::has_data(config)?,
         identity: read_identity(&config.data_dir)?,
     };
     let (record, problem) = match read_record(&guard.record) {
@@ -224,10 +218,10 @@ impl AdmittedMember {
         info!(action = ?record.action, record = record.record_id, "bootstrapping as the bootstrap record says");
         self.identity.last_record_id = Some(record.record_id.clone());
         self.identity.begun = Some(begun);
-        node::make_private(&self.data_dir)?;
+        datadir::make_private(&self.data_dir)?;
         // Sync the folder's directory entry. A mount point has none on its own disk, and needs none.
         if let Some(parent) = self.data_dir.parent() {
-            let _ = node::sync_folder(parent);
+            let _ = datadir::sync_folder(parent);
         }
         self.write_identity()?;
         Ok(None)
@@ -245,7 +239,7 @@ impl AdmittedMember {
 
     /// Handles a failed start. If the member cannot be forced, its WAL is unchanged, so the intent is cleared again.
     fn handle_failed_start(mut self, error: anyhow::Error) -> anyhow::Error {
-        match error.downcast::<node::Unfit>() {
+        match error.downcast::<crate::Unfit>() {
             Ok(unfit) => {
                 self.identity.forcing = None;
                 match self.write_identity() {
@@ -271,7 +265,7 @@ impl AdmittedMember {
             // Only informational: the data has the ID too.
             if let Err(error) = self.write_identity() {
                 warn!(
-                    error = failure::describe(&error),
+                    error = format_error(&error),
                     "could not store the cluster ID in the identity file"
                 );
             }
@@ -284,7 +278,7 @@ impl AdmittedMember {
             Err(error) => {
                 // Existing data still runs. But until the record says `run`, a disk lost now would go unnoticed.
                 warn!(
-                    error = failure::describe(&error),
+                    error = format_error(&error),
                     "could not mark the record as used"
                 );
                 Ok(())
@@ -307,54 +301,9 @@ fn is_marked(marks: &Path, record: &Record) -> anyhow::Result<bool> {
 }
 
 fn read_record(path: &Path) -> Result<Option<Record>, String> {
-    match read(path) {
+    match datadir::read_small_file(path) {
         Ok(Some(text)) => Record::parse(&text).map(Some),
         Ok(None) => Ok(None),
-        Err(error) => Err(failure::describe(&error)),
+        Err(error) => Err(format_error(&error)),
     }
-}
-
-pub(crate) fn read_identity(data_dir: &Path) -> anyhow::Result<Option<Identity>> {
-    let path = data_dir.join(IDENTITY_FILE);
-    let Some(text) = read(&path)? else {
-        return Ok(None);
-    };
-    let identity = serde_json::from_str(&text).with_context(|| {
-        format!(
-            "the identity file {} is damaged; it says whose data these are. Restore it, or remove \
-             this member and add a new one",
-            path.display()
-        )
-    })?;
-    Ok(Some(identity))
-}
-
-fn read(path: &Path) -> anyhow::Result<Option<String>> {
-    let context = || format!("could not read {}", path.display());
-    match fs::metadata(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error).with_context(context),
-        Ok(metadata) if metadata.len() > MAX_RECORD_BYTES => {
-            bail!("{} is longer than 64 KiB", path.display())
-        }
-        Ok(_) => {}
-    }
-    fs::read_to_string(path).map(Some).with_context(context)
-}
-
-/// Writes a file atomically: temporary file, sync, rename, sync of the folder. A crash leaves the old or the new
-/// content.
-pub(crate) fn write_synced(folder: &Path, name: &str, content: &[u8]) -> anyhow::Result<()> {
-    let path = folder.join(name);
-    let beside = folder.join(format!("{name}.tmp"));
-    let write = || -> std::io::Result<()> {
-        let mut file = File::create(&beside)?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        failpoint::GUARD_BEFORE_RENAME.hit();
-        fs::rename(&beside, &path)?;
-        failpoint::GUARD_BEFORE_DIR_SYNC.hit();
-        node::sync_folder(folder)
-    };
-    write().with_context(|| format!("could not write {}", path.display()))
 }

@@ -12,8 +12,10 @@ use anyhow::{Context, bail};
 use api::{Caller, Interception, Interceptor};
 use audit::Audit;
 use bytes::Bytes;
+use client::collector_channel;
 use config::{AuditLog, Config};
 use limiter::{Limiter, Rules};
+use logging::RotatingFile;
 use proto::etcdserverpb::RangeRequest;
 use reload::Changes;
 use state::{AuthInfo, Published};
@@ -25,7 +27,6 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{NodeBackend, Snapshot, lock_lessor, shared::Shared};
-use crate::{backup::collector_channel, rotation::RotatingFile};
 
 /// How often idle accounts are dropped.
 const IDLE_POLL: Duration = Duration::from_millis(500);

@@ -1,5 +1,11 @@
 //! A node: the raft, log and apply threads, their background tasks, the peers, and the backend of the client API.
 //!
+//! Owns: the process of a member, from its flags to its exit code.
+//!
+//! Must never know: any other command of `cairn`.
+//!
+//! Start reading in `run.rs`, then in [`Node::start`].
+//!
 //! - `open.rs` opens a data directory, and `takeover.rs` checks one that an etcd left.
 //! - `raft.rs`, `log.rs` and `apply.rs` are the threads. `shared.rs` is their shared state, and `inbox.rs` batches
 //!   what goes to the raft thread.
@@ -11,20 +17,24 @@
 //! - `pace.rs` slows background work, and `reclaim.rs` frees memory.
 //! - `compactor.rs` is auto-compaction, and `downgrade.rs` is the cluster downgrade.
 
+mod addresses;
 mod apply;
 mod auth;
 mod backend;
 mod bootstrap;
 mod compactor;
 mod corruption;
+mod debug;
+mod discover;
 mod disk;
 mod downgrade;
 mod forced;
+mod front;
+mod guard;
 mod hasher;
 mod inbox;
 mod interceptor;
 mod journal;
-mod jwt;
 mod log;
 mod membership;
 mod oidc;
@@ -37,7 +47,11 @@ mod probes;
 mod raft;
 mod reads;
 mod reclaim;
+mod run;
+mod security;
+mod settings;
 mod shared;
+mod signer;
 mod snapshots;
 mod sweeper;
 mod takeover;
@@ -58,28 +72,20 @@ use budget::Budget;
 use config::Config;
 use consensus::Driver;
 use crossbeam_channel::unbounded;
+use datadir::{DataPaths, has_data};
 use parking_lot::Mutex;
 use state::Lessor;
 use tokio::{sync::mpsc, task::JoinSet};
 
+pub use self::run::{report_invalid_flags, start};
 use self::{
     apply::{Applier, ApplyInput},
-    raft::{Outbox, Pending, Raft, RaftInput, RaftQueue},
-    shared::{Settings, Shared, SharedParts},
-};
-
-use crate::{addresses, security::MemberTls};
-
-pub(crate) use self::{
     backend::NodeBackend,
     bootstrap::NoAnswer,
-    disk::free_bytes,
     forced::Unfit,
-    open::{DataPaths, has_data, make_private, owner, sync_folder},
-    shared::{Snapshot, StopReason},
-    snapshots::{ReceivedFile, SaveError, SavedSnapshot, list_received},
-    takeover::complete_state,
-    telemetry::{Text, process_metrics},
+    raft::{Outbox, Pending, Raft, RaftInput, RaftQueue},
+    security::MemberTls,
+    shared::{Settings, Shared, SharedParts, Snapshot, StopReason},
 };
 
 /// A running node.

@@ -6,11 +6,12 @@
 use std::sync::Arc;
 
 use api::Backend;
+use metrics::Text;
 use oidc::{IssuerStatus, Reason, Refusal, Verifier};
 use proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, ResponseHeader};
 use state::{AuthInfo, AuthReply, Error};
 
-use super::{backend::NodeBackend, telemetry::Text};
+use super::backend::NodeBackend;
 
 /// The folder in the data directory with the last keys of each issuer. It is outside `member`, which is etcd's.
 const KEY_FOLDER: &str = "oidc-keys";

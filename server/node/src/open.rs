@@ -2,7 +2,6 @@
 //! belongs to another member is refused unchanged.
 
 use std::{
-    io::ErrorKind,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::Arc,
@@ -11,7 +10,14 @@ use std::{
 use anyhow::{Context, ensure};
 use config::Config;
 use consensus::Boot;
+use datadir::{
+    DataPaths, LOG,
+    database::{self, Engines, Source},
+    failure::Damaged,
+    has_log, make_private, owner, received, sync_folder,
+};
 use engine::RocksEngine;
+use process::{files, format_error};
 use prost::Message;
 use proto::raftpb::{Entry, EntryType, HardState};
 use state::{Applied, Machine, Member, members};
@@ -21,23 +27,9 @@ use wal::{Metadata, OsVfs, SnapshotMark, Vfs, Wal};
 use super::{
     bootstrap::Founding,
     forced::{self, LocalState},
-    snapshots, takeover,
-};
-use crate::{
-    database::{self, Engines, Source},
-    export,
-    failure::{self, Damaged},
-    files,
+    takeover,
 };
 
-/// Folder names below the data directory. `member` and `wal` are etcd's.
-const MEMBER: &str = "member";
-const LOG: &str = "wal";
-const ENGINE: &str = "engine";
-/// The folder for etcd's database and for received snapshots.
-const SNAPSHOTS: &str = "snap";
-/// etcd's database.
-const DATABASE: &str = "db";
 /// Suffix of data that is kept but no longer used.
 const SUPERSEDED: &str = "superseded";
 /// Advice for data with missing parts.
@@ -85,51 +77,9 @@ impl Leftovers {
             rename_superseded(database)?;
         }
         // The engine's lock is held, so no other process writes there.
-        snapshots::remove_parts(&self.snapshots)
-            .and_then(|()| snapshots::delete_received_in(&self.snapshots, self.applied))
+        received::remove_parts(&self.snapshots)
+            .and_then(|()| received::delete_received_in(&self.snapshots, self.applied))
             .with_context(|| format!("could not clean {}", self.snapshots.display()))
-    }
-}
-
-/// The paths in a data directory.
-pub(crate) struct DataPaths {
-    /// The `member` folder.
-    pub folder: PathBuf,
-    /// The WAL folder.
-    pub log: PathBuf,
-}
-
-impl DataPaths {
-    pub fn of(config: &Config) -> Self {
-        Self {
-            folder: config.data_dir.join(MEMBER),
-            log: log_folder(config),
-        }
-    }
-
-    /// The `member` folder. It holds everything except a WAL in `--wal-dir`.
-    pub fn folder(&self) -> &Path {
-        &self.folder
-    }
-
-    /// The member's engines.
-    pub fn engines(&self) -> Engines {
-        Engines::new(self.engine())
-    }
-
-    /// The folder of the engines.
-    pub fn engine(&self) -> PathBuf {
-        self.folder.join(ENGINE)
-    }
-
-    /// The folder for etcd's database and for received snapshots.
-    pub fn snapshot_folder(&self) -> PathBuf {
-        self.folder.join(SNAPSHOTS)
-    }
-
-    /// The path of etcd's database, if etcd left one.
-    pub fn database(&self) -> PathBuf {
-        self.snapshot_folder().join(DATABASE)
     }
 }
 
@@ -203,7 +153,7 @@ pub(crate) async fn open(
         left.is_of_other_log = is_of_other_log(&vfs, &places, &wal, left.applied)?;
     }
     let engine = Arc::new(newest_state(&places, &owner, left.as_ref(), &recovered)?);
-    takeover::complete_state(&engine, options, |index| wal.reader().term(index))?;
+    datadir::complete_state(&engine, options, |index| wal.reader().term(index))?;
     let machine = Machine::open(Arc::clone(&engine), options)?;
     let applied = machine.published().applied.index;
     let opened = (wal, recovered);
@@ -252,7 +202,7 @@ pub(crate) async fn open(
             Ok(founding) => founding.members,
             Err(error) => {
                 warn!(
-                    error = failure::describe(&error),
+                    error = format_error(&error),
                     "could not get the member list from peers; continuing with the local log"
                 );
                 Vec::new()
@@ -338,7 +288,7 @@ fn restart_log_after_state(
     );
     let mark = SnapshotMark { index, term };
     // Write the file before the WAL record: etcd needs a file for each record, but no record for each file.
-    export::write_snap(&published, &places.snapshot_folder())?;
+    datadir::write_snap(&published, &places.snapshot_folder())?;
     sync_folder(&places.snapshot_folder())?;
     let hard_state = raise_to_log_term(hard_state, term);
     wal.restart_at(mark, machine.conf_state(), &hard_state)
@@ -375,7 +325,7 @@ fn left_by_etcd(places: &DataPaths) -> anyhow::Result<Option<LeftByEtcd>> {
         }
         // Everything that etcd acknowledged is in the WAL, and the start checks that the WAL continues the engine.
         database::EtcdDatabase::Damaged(error) if places.engines().exists() => {
-            warn!(file = %file.display(), error = failure::describe(&error),
+            warn!(file = %file.display(), error = format_error(&error),
                 "ignoring a damaged database of etcd; this member has a state of its own");
             Ok(None)
         }
@@ -400,14 +350,6 @@ fn is_of_other_log(
         .is_some_and(|term| term != applied.term);
     // etcd before 3.5 does not store the term.
     Ok((differs && applied.term > 0) || (usual != places.log && has_log(vfs, &usual)?))
-}
-
-/// The owner of an engine, as stored in its owner file.
-pub(crate) fn owner(metadata: &Metadata) -> String {
-    format!(
-        "member {:x} of cluster {:x}",
-        metadata.node_id, metadata.cluster_id
-    )
 }
 
 /// Opens or builds the engine with the newest local state. The candidates are the member's own engine, the database
@@ -437,7 +379,7 @@ fn newest_state(
     });
     let left_applied = left.map_or(0, |left| left.applied.index);
     let folder = places.snapshot_folder();
-    let received = snapshots::list_received(&folder)
+    let received = received::list_received(&folder)
         .with_context(|| format!("could not list {}", folder.display()))?
         .into_iter()
         .find(|(index, _)| *index == log.start.mark.index);
@@ -523,32 +465,6 @@ fn raise_to_log_term(mut state: HardState, last_term: u64) -> HardState {
         state.vote = Some(0);
     }
     state
-}
-
-/// Whether the data directory holds a member's data, that is, a WAL.
-///
-/// # Errors
-/// The folder is unreadable. It must not be mistaken for an empty one.
-pub(crate) fn has_data(config: &Config) -> anyhow::Result<bool> {
-    has_log(&OsVfs::new(), &log_folder(config))
-}
-
-fn log_folder(config: &Config) -> PathBuf {
-    let beside = || config.data_dir.join(MEMBER).join(LOG);
-    config.wal_dir.clone().unwrap_or_else(beside)
-}
-
-fn has_log(vfs: &OsVfs, log: &Path) -> anyhow::Result<bool> {
-    match vfs.list(log) {
-        Ok(names) => Ok(names.iter().any(|name| name.ends_with(".wal"))),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(error).with_context(|| {
-            format!(
-                "could not read the log's folder {}; it must be one, and this user's",
-                log.display()
-            )
-        }),
-    }
 }
 
 fn create_log(
@@ -663,18 +579,6 @@ fn founding_entries(members: &[Member]) -> (Vec<Entry>, HardState) {
         commit: Some(count),
     };
     (entries.collect(), hard_state)
-}
-
-/// Syncs a directory, which makes its entries durable.
-pub(crate) fn sync_folder(folder: &Path) -> std::io::Result<()> {
-    OsVfs::new().sync_dir(folder)
-}
-
-/// Durably creates a directory that only its owner can access, as etcd does.
-pub(crate) fn make_private(folder: &Path) -> anyhow::Result<()> {
-    OsVfs::new()
-        .create_dir(folder)
-        .with_context(|| format!("could not make the data directory {}", folder.display()))
 }
 
 #[cfg(test)]

@@ -25,10 +25,6 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tracing::{debug, info, warn};
 use wal::{OsVfs, Wal};
 
-pub(crate) use self::{
-    queue::{RaftQueue, run},
-    rounds::Reader,
-};
 use self::{
     rounds::{RETRY_TIMEOUT, Rounds},
     stall::StallDetector,
@@ -37,6 +33,11 @@ use super::{
     apply::{Applier, ApplyInput},
     log, membership,
     shared::Shared,
+};
+
+pub(crate) use self::{
+    queue::{RaftQueue, run},
+    rounds::Reader,
 };
 
 /// Maximum number of entries that this thread applies itself. Larger batches are applied while it writes the next ones.

@@ -4,11 +4,11 @@
 use std::{sync::Arc, time::Duration};
 
 use mvcc::Engine;
+use process::allocator;
 use proto::etcdserverpb::AlarmType;
 use tokio::time::sleep;
 
-use super::{shared::Shared, telemetry};
-use crate::profile;
+use super::shared::Shared;
 
 /// How often the CPU use of the process is sampled.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -24,7 +24,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let (mut bursts, mut used) = (Bursts::default(), 0.0);
     loop {
         sleep(INTERVAL).await;
-        let before = std::mem::replace(&mut used, telemetry::cpu_seconds());
+        let before = std::mem::replace(&mut used, metrics::cpu_seconds());
         if !bursts.has_ended(used - before) {
             continue;
         }
@@ -32,9 +32,9 @@ pub(super) async fn run(shared: Arc<Shared>) {
         // The engine may wait for its disk. Either call fails only at shutdown.
         let _ = tokio::task::spawn_blocking(move || flush(&of_node)).await;
         sleep(INTERVAL).await;
-        let _ = tokio::task::spawn_blocking(profile::release_free_pages).await;
+        let _ = tokio::task::spawn_blocking(allocator::release_free_pages).await;
         // Otherwise the flush would be the next burst.
-        used = telemetry::cpu_seconds();
+        used = metrics::cpu_seconds();
     }
 }
 

@@ -1,59 +1,19 @@
-//! `cairn`: an etcd-compatible server.
-//!
-//! Owns: the process (flags, logging, signals, the exit code) and the wiring of all other crates. `node` runs the
-//! member, `listen` its sockets, `security` their TLS.
-//!
-//! Must never know: that its failpoints can be enabled. Only `bin/cairn-failpoints` does that.
-//!
-//! Start reading in `run`, then `node.rs`.
+//! The process of a member: signals, listeners, the order of start and shutdown, and the exit code.
 
-mod addresses;
-mod backup;
-mod check;
-mod command;
-mod database;
-mod debug;
-mod discover;
-mod engine_files;
-mod export;
-mod failure;
-mod files;
-mod front;
-mod grpc_proxy;
-mod guard;
-mod http2_debug;
-mod journald;
-mod keys;
-mod listen;
-mod logging;
-mod mcp_server;
-mod node;
-mod profile;
-mod rotation;
-mod security;
-mod settings;
-mod snapshot;
-mod srv;
-mod systemd;
-mod tcp_gateway;
-mod usage;
-
-use std::{path::Path, process::ExitCode, sync::Arc, time::Duration};
+use std::{process::ExitCode, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use api::Serves;
 use audit::Audit;
 use axum::Router;
-use check::Verdict;
-use config::{Command, Config, Guard, Log, Url, is_secure};
+use config::{Config, Guard, Log, Url, is_secure};
 use contract::Refusal;
-use failure::Failure;
-use front::Front;
+use datadir::failure::Failure;
+use listen::http2_debug;
 use mvcc::Fault;
 use nix::sys::signal::{SigSet, Signal};
-use node::{Node, StopReason};
+use process::{allocator, command::FAILED, files, format_error, systemd};
 use rustix::mm::{MlockAllFlags, mlockall};
-use security::MemberTls;
 use serde_json::json;
 use spans::{Collector, Tracer};
 use tokio::{
@@ -63,64 +23,19 @@ use tokio::{
 };
 use tracing::{Level, enabled, error, info, warn};
 
-#[global_allocator]
-static ALLOCATOR: profile::Allocator = profile::Allocator;
+use crate::{
+    Node, StopReason, addresses, debug, discover, front::Front, guard, security::MemberTls,
+    settings,
+};
 
-/// The exit code for an invalid command line, as in Go's flag package.
-const USAGE: u8 = 2;
-/// The exit code of a server that cannot start or continue.
-const FAILED: u8 = 1;
 /// With tracing or an audit stream, how long shutdown waits for the tasks of interrupted calls.
 const TASK_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum number of characters of an error in the termination message. The kubelet reads 4 KiB.
 const MAX_TERMINATION_CHARS: usize = 1500;
 
-/// Runs the command line, and returns the exit code.
-pub fn main() -> ExitCode {
-    // Variables that are not UTF-8 cannot be ours.
-    let env = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let args = std::env::args_os().skip(1);
-    let args = args.map(|arg| arg.to_string_lossy().into_owned());
-    match config::parse(args, env, |path| std::fs::read(path)) {
-        Ok(Command::Version) => {
-            print!("{}", version());
-            ExitCode::SUCCESS
-        }
-        Ok(Command::Help) => {
-            print!("{}", config::help());
-            ExitCode::SUCCESS
-        }
-        Ok(Command::Run(config)) => start(*config),
-        Ok(Command::Export { config, output }) => export(&config, &output),
-        Ok(Command::Check { config, json }) => check(&config, json),
-        Ok(Command::TcpGateway(gateway)) => tcp_gateway::start(&gateway),
-        Ok(Command::GrpcProxy(proxy)) => grpc_proxy::start(&proxy),
-        Ok(Command::Backup(backup)) => backup::start(&backup),
-        Ok(Command::Snapshot(snapshot)) => snapshot::start(*snapshot),
-        Ok(Command::Mcp(settings)) => mcp_server::start(&settings),
-        Ok(Command::Keys(command)) => keys::start(&command),
-        Ok(Command::Usage { client, json }) => usage::start(&client, json),
-        Ok(Command::Say(text)) => {
-            print!("{text}");
-            ExitCode::SUCCESS
-        }
-        Err(config::Error::Command(message)) => {
-            eprintln!("{message}");
-            ExitCode::from(FAILED)
-        }
-        Err(config::Error::Usage(problem)) => {
-            eprintln!("{problem}\nSee 'cairn --help' for all flags.");
-            ExitCode::from(USAGE)
-        }
-        Err(config::Error::Logged(problem, log)) => report_invalid_flags(&problem, Some(&log)),
-        Err(config::Error::Invalid(problem)) => report_invalid_flags(&problem, None),
-    }
-}
-
 /// Reports invalid flags as etcd does, and returns the exit code. The error goes to the configured `log`, or to the
 /// default one.
-fn report_invalid_flags(problem: &str, log: Option<&Log>) -> ExitCode {
+pub fn report_invalid_flags(problem: &str, log: Option<&Log>) -> ExitCode {
     let begun = match log {
         Some(log) => logging::init(log),
         None => logging::init_default(false),
@@ -130,87 +45,19 @@ fn report_invalid_flags(problem: &str, log: Option<&Log>) -> ExitCode {
         // At this log level etcd exits silently.
         (Ok(()), _) => error!(error = problem, "failed to verify flags"),
         // The configured log is unusable, so report that in the default one.
-        (Err(error), Some(_)) => return report_invalid_flags(&failure::describe(&error), None),
-        (Err(error), None) => eprintln!("{problem}\n{}", failure::describe(&error)),
+        (Err(error), Some(_)) => return report_invalid_flags(&format_error(&error), None),
+        (Err(error), None) => eprintln!("{problem}\n{}", format_error(&error)),
     }
     ExitCode::from(FAILED)
 }
 
-/// Runs one of etcd's sub-commands until a signal or an error. Errors are printed as etcd prints them. `details`
-/// enables debug logging.
-fn run_command<F>(details: bool, serve: impl FnOnce() -> F) -> ExitCode
-where
-    F: Future<Output = anyhow::Result<()>>,
-{
-    if let Err(error) = logging::init_default(details) {
-        eprintln!("cairn cannot start: {}", failure::describe(&error));
-        return ExitCode::from(FAILED);
-    }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .context("could not start the runtime");
-    let ended = runtime.and_then(|runtime| runtime.block_on(async { serve().await }));
-    if let Err(error) = ended {
-        eprintln!("{}", failure::describe(&error));
-    }
-    ExitCode::from(FAILED)
-}
-
-/// The output of `--version`: etcd's lines, which launchers parse, then Cairn's own.
-fn version() -> String {
-    let os = std::env::consts::OS;
-    let arch = match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    };
-    format!(
-        "etcd Version: {}\nGit SHA: none\nGo Version: none\nGo OS/Arch: {os}/{arch}\n\
-         cairn Version: {}\n",
-        state::version::SERVER,
-        env!("CARGO_PKG_VERSION")
-    )
-}
-
-fn export(config: &Config, output: &Path) -> ExitCode {
-    let exported = logging::init(&config.log).and_then(|()| export::run(config, output));
-    match exported {
-        Ok(()) => {
-            println!(
-                "{} is a data directory that etcd starts on",
-                output.display()
-            );
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            eprintln!("cairn cannot export: {}", failure::describe(&error));
-            ExitCode::from(FAILED)
-        }
-    }
-}
-
-/// Exits with 0 if the data is intact, 1 if it is damaged, and 2 if it could not be read.
-fn check(config: &Config, json: bool) -> ExitCode {
-    let report = check::run(config);
-    if json {
-        print!("{}", report.to_json())
-    } else {
-        print!("{}", report.to_text())
-    }
-    match report.verdict() {
-        Verdict::Whole => ExitCode::SUCCESS,
-        Verdict::Damaged => ExitCode::from(FAILED),
-        Verdict::Unchecked => ExitCode::from(USAGE),
-    }
-}
-
-fn start(mut config: Config) -> ExitCode {
+/// Runs a member until a signal or a fatal error, and returns the exit code.
+pub fn start(mut config: Config) -> ExitCode {
     if let Err(error) = logging::init(&config.log) {
-        return report_invalid_flags(&failure::describe(&error), None);
+        return report_invalid_flags(&format_error(&error), None);
     }
     if has_profiles(&config) {
-        profile::start_sampling();
+        allocator::start_sampling();
     }
     // Block them before any other thread exists, so that all threads inherit the mask.
     let held = shutdown_signals()
@@ -379,7 +226,7 @@ async fn run(
         _ = interrupt.recv() => return Ok(StopReason::Asked),
         _ = terminate.recv() => return Ok(StopReason::Asked),
     };
-    let effective = settings::effective_settings(config, node::has_data(config)?);
+    let effective = settings::effective_settings(config, datadir::has_data(config)?);
     info!(settings = %json!(effective), "starting an etcd server");
     let secured = MemberTls::load(config, called)?;
     let (stop, stopped) = watch::channel(false);
@@ -426,7 +273,7 @@ async fn run(
     info!("local-member-id" = %format_args!("{id:x}"), settings = %served,
         "now serving peer/client/metrics");
     let profiles = if has_profiles(config) {
-        profile::router()
+        listen::pprof::router()
     } else {
         Router::new()
     };

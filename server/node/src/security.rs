@@ -1,17 +1,16 @@
 //! Builds the TLS settings for clients, peers and calls to peers from the flags.
 
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
 use anyhow::Context;
 use config::{Config, Security, Url, is_secure};
+use listen::{
+    TlsMode,
+    certificates::{SELF_MADE, describe_options, self_signed_pair},
+};
 use tls::{Acceptor, Allowed, ExpectedName, Options, Pair, Tls, Version};
 use tokio::task::JoinSet;
 use tracing::info;
-
-use crate::listen::TlsMode;
-
-/// The folder for self-signed certificates below the data directory, as in etcd.
-pub(crate) const SELF_MADE: &str = "fixtures";
 
 /// Client and peer TLS, and the tasks that reload their files.
 pub(crate) struct MemberTls {
@@ -154,37 +153,4 @@ fn load_tls(
         );
     }
     Tls::load(name, options).with_context(|| format!("{name} TLS"))
-}
-
-/// Self-signed certificates for these listeners. They are created if they are missing or no longer valid.
-pub(crate) fn self_signed_pair(
-    folder: &Path,
-    listeners: &[Url],
-    years: u32,
-) -> anyhow::Result<Pair> {
-    let hosts = listeners.iter().filter_map(Url::host_str);
-    let hosts = hosts.map(|host| host.trim_matches(['[', ']']).to_owned());
-    let hosts: Vec<String> = hosts.collect();
-    tls::self_signed_pair(folder, &hosts, years).context("could not make certificates")
-}
-
-/// Formats the settings as in etcd's log.
-pub(crate) fn describe_options(options: &Options) -> String {
-    let text = |path: Option<&Path>| path.unwrap_or(Path::new("")).display().to_string();
-    let pair = |pair: &Option<Pair>| {
-        let pair = pair.as_ref();
-        let certificate = text(pair.map(|pair| pair.certificate.as_path()));
-        (certificate, text(pair.map(|pair| pair.key.as_path())))
-    };
-    let ((cert, key), (client_cert, client_key)) = (
-        pair(&options.certificate),
-        pair(&options.client_certificate),
-    );
-    format!(
-        "cert = {cert}, key = {key}, client-cert={client_cert}, client-key={client_key}, \
-         trusted-ca = {}, client-cert-auth = {}, crl-file = {}",
-        text(options.trusted_ca.as_deref()),
-        options.client_cert_auth,
-        text(options.revoked.as_deref()),
-    )
 }

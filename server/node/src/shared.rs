@@ -15,6 +15,7 @@ use std::{
 use arc_swap::ArcSwap;
 use budget::Budget;
 use consensus::{Role, SoftState};
+use datadir::failure::Failure;
 use engine::RocksEngine;
 use mvcc::Engine;
 use parking_lot::Mutex;
@@ -29,7 +30,6 @@ use super::{
     apply::ApplyInput, auth::Access, inbox::Inbox, journal::Journal, peers, raft::RaftQueue,
     snapshots::Snapshots, telemetry::Counters, watches::Watches,
 };
-use crate::failure::Failure;
 
 /// The engine snapshot that readers hold.
 pub(crate) type Snapshot = <RocksEngine as Engine>::Snapshot;

@@ -2,7 +2,6 @@
 //! it get the engine's own files instead. A received snapshot is stored until it is installed.
 
 mod pieces;
-mod received_file;
 
 use std::{
     collections::{HashMap, HashSet},
@@ -19,8 +18,14 @@ use api::backend::SnapshotRoom;
 use aws_lc_rs::digest;
 use bytes::{Buf, Bytes};
 use contract::room::{self, Transfer};
+use datadir::{
+    ReceivedFile, SaveError, SavedSnapshot, database, engine_files, free_bytes,
+    received::{PART, delete_received_in, list_partial, list_received, received_path, remove},
+    sync_folder,
+};
 use parking_lot::Mutex;
 use peer::{OutgoingSnapshot, SnapshotBody, SnapshotForm, snapshot_index};
+use process::format_error;
 use proto::raftpb::{self, Message};
 use state::Published;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -29,14 +34,10 @@ use tracing::{info, warn};
 use wal::{OsVfs, Vfs};
 
 use self::pieces::{Pieces, WAITING_PIECES};
-pub(crate) use self::received_file::ReceivedFile;
 use super::{
-    disk::free_bytes,
-    open::sync_folder,
     raft::RaftInput,
     shared::{Shared, Snapshot},
 };
-use crate::{database, engine_files, failure};
 
 /// Maximum number of concurrent snapshots to members. Each reads the whole state.
 const MAX_SENDS: usize = 2;
@@ -55,14 +56,6 @@ const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(16);
 /// Bytes received between two checks of the free space.
 const SPACE_CHECK_BYTES: u64 = 16 << 20;
-/// Suffix of a received database, as in etcd.
-const RECEIVED: &str = ".snap.db";
-/// Suffix of a folder with received engine files.
-const RECEIVED_FILES: &str = ".snap.engine";
-/// Extension of a snapshot while it is being received.
-const PART: &str = "part";
-/// Prefixes of temporary files of etcd: received snapshots and defragmentations. etcd removes them when it starts.
-const UNFINISHED: [&str; 2] = ["tmp", "db.tmp"];
 
 /// A snapshot for one member.
 struct Send {
@@ -286,80 +279,6 @@ fn bytes_of(path: &Path) -> u64 {
     }
 }
 
-/// Removes a file, or a folder with its files.
-fn remove(path: &Path) -> io::Result<()> {
-    if path.is_dir() {
-        fs::remove_dir_all(path)
-    } else {
-        fs::remove_file(path)
-    }
-}
-
-/// Deletes the received snapshots in `folder` up to the index `applied`.
-pub(crate) fn delete_received_in(folder: &Path, applied: u64) -> io::Result<()> {
-    for (index, path) in list_received(folder)? {
-        if index <= applied {
-            failpoint::SNAP_BEFORE_SWEEP.hit();
-            remove(&path)?;
-        }
-    }
-    Ok(())
-}
-
-fn received_path(folder: &Path, index: u64, form: SnapshotForm) -> PathBuf {
-    let end = match form {
-        SnapshotForm::Database => RECEIVED,
-        SnapshotForm::EngineFiles => RECEIVED_FILES,
-    };
-    folder.join(format!("{index:016x}{end}"))
-}
-
-/// Lists received snapshots with their index: databases, and folders with engine files.
-pub(crate) fn list_received(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let mut found = Vec::new();
-    for path in list_folder(folder)? {
-        let name = path.file_name().and_then(|name| name.to_str());
-        let index = name.and_then(|name| {
-            let database = name.strip_suffix(RECEIVED);
-            database.or_else(|| name.strip_suffix(RECEIVED_FILES))
-        });
-        if let Some(Ok(index)) = index.map(|index| u64::from_str_radix(index, 16)) {
-            found.push((index, path));
-        }
-    }
-    Ok(found)
-}
-
-/// Deletes the partial snapshots that an earlier process left.
-pub(crate) fn remove_parts(folder: &Path) -> io::Result<()> {
-    list_partial(folder)?
-        .iter()
-        .try_for_each(|part| remove(part))
-}
-
-/// Lists partial snapshots.
-fn list_partial(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let is_part = |path: &PathBuf| {
-        let name = path.file_name().unwrap_or_default().as_encoded_bytes();
-        let is_etcds = UNFINISHED
-            .iter()
-            .any(|begin| name.starts_with(begin.as_bytes()));
-        is_etcds || path.extension().is_some_and(|end| end == PART)
-    };
-    let mut found = list_folder(folder)?;
-    found.retain(is_part);
-    Ok(found)
-}
-
-/// Lists a folder. A missing folder is empty.
-fn list_folder(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    match fs::read_dir(folder) {
-        Ok(entries) => entries.map(|entry| Ok(entry?.path())).collect(),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error),
-    }
-}
-
 /// A database file that is being streamed from a state.
 pub(crate) struct DatabaseStream {
     pub bytes: u64,
@@ -441,7 +360,7 @@ pub(crate) async fn open(
             }
             // A disk without hard links, for example.
             Err(error) => warn!(
-                error = failure::describe(&error),
+                error = format_error(&error),
                 "could not send the engine's files; sending a database instead"
             ),
         }
@@ -541,46 +460,6 @@ pub(crate) async fn receive(
     taken.await.map_err(|_| ended())??;
     counted.success = true;
     Ok(())
-}
-
-/// A received snapshot that is durable.
-pub(crate) struct SavedSnapshot {
-    pub bytes: u64,
-    /// How long its syncs took.
-    pub sync: Duration,
-}
-
-/// Why a snapshot was not saved.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum SaveError {
-    /// The snapshot is invalid, the transfer failed, or disk space is too low. No partial file remains.
-    #[error("could not save the snapshot: {0:#}")]
-    Refused(anyhow::Error),
-    /// The disk lost a write, and may have lost others. The process must exit.
-    #[error("could not sync a received snapshot: {0}")]
-    NotSynced(io::Error),
-}
-
-impl From<io::Error> for SaveError {
-    fn from(error: io::Error) -> Self {
-        Self::Refused(error.into())
-    }
-}
-
-impl From<anyhow::Error> for SaveError {
-    fn from(error: anyhow::Error) -> Self {
-        Self::Refused(error)
-    }
-}
-
-impl SaveError {
-    /// Classifies a sync error. A full disk has lost no data.
-    pub fn of_sync(error: io::Error) -> Self {
-        match error.kind() {
-            ErrorKind::StorageFull => error.into(),
-            _ => Self::NotSynced(error),
-        }
-    }
 }
 
 async fn save(
@@ -786,8 +665,8 @@ mod tests {
         for file in &of_etcd {
             fs::write(file, "some").unwrap();
         }
-        remove_parts(folder.path()).unwrap();
-        remove_parts(&folder.path().join("none")).unwrap();
+        datadir::received::remove_parts(folder.path()).unwrap();
+        datadir::received::remove_parts(&folder.path().join("none")).unwrap();
         assert!(!part.exists() && !files_part.exists());
         assert!(!of_etcd.iter().any(|file| file.exists()));
         let mut found = list_received(folder.path()).unwrap();

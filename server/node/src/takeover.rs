@@ -7,8 +7,10 @@ use std::{path::PathBuf, sync::Arc};
 
 use anyhow::{Context, bail, ensure};
 use config::Config;
-use engine::RocksEngine;
-use mvcc::Engine;
+use datadir::{
+    DataPaths,
+    database::{self, Source},
+};
 use proto::raftpb::{Entry, Snapshot};
 use state::{
     Applied, Machine, Members, Published, Version,
@@ -18,11 +20,7 @@ use state::{
 use tracing::{info, warn};
 use wal::{LogSummary, OsVfs, Reader, SnapshotMark, Wal};
 
-use super::{
-    auth, founding,
-    open::{DataPaths, FOUNDING_TERM},
-};
-use crate::database::{self, Source};
+use super::{auth, bootstrap, open::FOUNDING_TERM};
 
 /// Bytes of entries that are read at once.
 const BATCH_BYTES: usize = 4 << 20;
@@ -239,36 +237,6 @@ impl OldMember {
         wal.save_snapshot_mark(mark, self.members.conf_state())
             .context("could not write a snapshot record to the log")
     }
-}
-
-/// Adds the term and raft's configuration to a state that lacks them. An earlier Cairn imported the database of etcd
-/// 3.4 without them. `term_of` looks up an entry in the log.
-///
-/// # Errors
-/// The engine fails.
-pub(crate) fn complete_state(
-    engine: &Arc<RocksEngine>,
-    options: state::Options,
-    term_of: impl FnOnce(u64) -> Option<u64>,
-) -> anyhow::Result<()> {
-    let Some(state) = state::persisted(&**engine)? else {
-        return Ok(());
-    };
-    let is_complete = state.applied.term > 0 && !state.conf_state.voters.is_empty();
-    if is_complete || state.applied.index == 0 {
-        return Ok(());
-    }
-    // Without the entry, the log does not continue the state. The caller reports that.
-    let Some(term) = term_of(state.applied.index) else {
-        return Ok(());
-    };
-    let members = Arc::clone(
-        &Machine::open(Arc::clone(engine), options)?
-            .published()
-            .members,
-    );
-    takeover::set_term_and_members(Arc::clone(engine), term, &members)?;
-    Ok(engine.flush_all(true)?)
 }
 
 /// Refuses a state that an earlier Cairn imported from etcd before 3.6 with wrong members. It never has a quorum, or

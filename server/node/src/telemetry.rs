@@ -5,9 +5,7 @@
 //! certificates in use. `e2e/tests/process/metrics.rs` lists the etcd metrics that are missing, with reasons.
 
 mod interceptor;
-mod process;
 mod snapshots;
-mod text;
 mod tls;
 
 use std::{
@@ -16,13 +14,12 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use metrics::{Histogram, Text, write_process_metrics};
 use mvcc::Engine;
 use parking_lot::Mutex;
 use proto::etcdserverpb::AlarmType;
 use state::{Error, Published};
 
-use self::text::Histogram;
-pub(crate) use self::{process::cpu_seconds, text::Text};
 use super::shared::{Shared, Snapshot};
 
 /// etcd's label for a read-only transaction. [`state::request_type`] has the labels of proposed requests.
@@ -314,15 +311,8 @@ pub(crate) fn metrics(shared: &Shared) -> String {
     interceptor::write(shared, &mut text);
     tls::write(&shared.tls, &mut text);
     super::oidc::write_metrics(shared.access.oidc(), &mut text);
-    process::write(&mut text);
-    shared.meter.write(&mut text.0);
-    text.0
-}
-
-/// The standard process metrics.
-pub(crate) fn process_metrics() -> String {
-    let mut text = Text::default();
-    process::write(&mut text);
+    write_process_metrics(&mut text);
+    shared.meter.write(&mut text);
     text.0
 }
 

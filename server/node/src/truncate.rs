@@ -3,18 +3,17 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::Context;
+use datadir::{failure::Failure, free_bytes};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::info;
 use wal::{OsVfs, SnapshotMark, Wal};
 
 use super::{
-    disk::free_bytes,
     pace::Pace,
     raft::RaftInput,
     shared::{Shared, StopReason},
 };
-use crate::failure::Failure;
 
 /// How often the size of the WAL is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,11 +9,11 @@ use std::{
 use anyhow::{Context, ensure};
 use archive::{Archive, Base, HistoryId, Manifest};
 use bolt::Database;
+use client::{CurrentSnapshot, FollowError, JournalStream, Members, receive};
 use contract::backup::BaseInfo;
 use tokio::task::spawn_blocking;
 
 use super::{
-    client::{CurrentSnapshot, FollowError, JournalStream, Members, receive},
     clocks::Clocks,
     history::{self, Tip},
     now,

@@ -5,17 +5,13 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use archive::timeline::RESOLUTION_MS;
+use client::{JournalStream, Member, Members};
 use contract::backup::Reason;
 use futures::future::join_all;
 use proto::cairnpb::{Moment, Position};
 use tokio::time::{Instant, timeout};
 
-use super::{
-    client::{JournalStream, Member, Members},
-    now,
-    pending::Pending,
-    status::Status,
-};
+use super::{now, pending::Pending, status::Status};
 
 /// Clocks agree if they differ by at most this many milliseconds. A member's last moment can be a second old.
 const MAX_SKEW_MS: i64 = 3_000;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use archive::{Archive, History, LogName};
+use client::{FollowError, JournalStream, Members};
 use contract::backup::Reason;
 use futures::{
     FutureExt,
@@ -17,7 +18,6 @@ use tracing::{info, warn};
 
 use super::{
     backoff,
-    client::{FollowError, JournalStream, Members},
     clocks::Timekeeper,
     history::{self, ResumedHistory},
     pending::Pending,

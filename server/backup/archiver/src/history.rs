@@ -1,14 +1,12 @@
 //! Finds the history in an archive that a cluster continues, or begins one.
 
 use archive::{Archive, Base, History, HistoryId, Listing, Manifest, Parent};
+use client::{FollowError, JournalStream, Members};
 use proto::cairnpb::{Moment, Position};
 use state::journal::position;
 use tracing::info;
 
-use super::{
-    client::{FollowError, JournalStream, Members},
-    now,
-};
+use super::now;
 
 /// Maximum number of histories that are compared with a cluster, the newest first.
 const MAX_COMPARED: usize = 16;

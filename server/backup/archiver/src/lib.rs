@@ -1,15 +1,19 @@
 //! `cairn backup`: writes an archive of a cluster, and restores a cluster from it.
 //!
+//! Owns: the archiver, and the commands that list, verify and restore what it wrote.
+//!
+//! Must never know: how an archive is laid out and encrypted (`archive`), or a running member's insides.
+//!
+//! Start reading in `run`.
+//!
 //! Writing: `run.rs` is the archiver. In it `follow.rs` archives the journal with the times that `clocks.rs` chooses, and
 //! `upkeep.rs` takes, verifies and deletes bases. `survey.rs` and `scrub.rs` check what the archive still has, and
-//! `status.rs` reports on all of them. `history.rs` finds the cluster's history, `base.rs` takes a database, `client.rs`
-//! reaches the members.
+//! `status.rs` reports on all of them. `history.rs` finds the cluster's history, and `base.rs` takes a database.
 //!
 //! Reading: `newest.rs` chooses a history, `moment.rs` finds the objects for a moment, and `replay.rs` builds its state,
 //! for `restore.rs`, `verify.rs` and `log.rs`.
 
 mod base;
-mod client;
 mod clocks;
 mod follow;
 mod history;
@@ -39,26 +43,28 @@ use std::{
 
 use anyhow::{Context, anyhow};
 use archive::{Archive, Key, Keys, Location, Variables};
-pub(crate) use client::{
-    MAX_MESSAGE_BYTES, Member, Members, collector_channel, describe_error, is_unanswered, receive,
-};
+use client::Members;
 use config::{Backup, BackupTask};
 use jiff::Timestamp;
+use process::{
+    allocator,
+    command::{FAILED, wait_for_signal},
+    files, format_error,
+};
 use serde::Serialize;
 
 use self::scratch::Scratch;
-use crate::{FAILED, failure, files, logging, snapshot::wait_for_signal};
 
 /// How long threads get at exit to remove their temporary files. A thread may hang in a cancelled call.
 const CLEAN_UP: Duration = Duration::from_secs(2);
 
 /// Runs a `cairn backup` command. Errors go to standard error.
-pub(crate) fn start(backup: &Backup) -> ExitCode {
+pub fn start(backup: &Backup) -> ExitCode {
     // Archives and temporary files hold all keys, and password hashes.
     files::keep_private();
     // These run in the background in a small pod, and free megabytes for each log object. A restore needs speed instead.
     if matches!(backup.task, BackupTask::Run(..) | BackupTask::Verify { .. }) {
-        crate::profile::disable_page_retention();
+        allocator::disable_page_retention();
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -82,7 +88,7 @@ pub(crate) fn start(backup: &Backup) -> ExitCode {
     if error.is::<OutputClosed>() {
         return ExitCode::SUCCESS;
     }
-    let error = failure::describe(&error);
+    let error = format_error(&error);
     eprintln!("Error: {error}");
     if let Some(path) = &backup.result_file {
         let _ = fs::write(path, error);

@@ -5,6 +5,10 @@ use std::{cell::Cell, path::Path, sync::Arc, time::Duration};
 use anyhow::{Context, bail, ensure};
 use archive::{Archive, Base, plan::Stop};
 use contract::room;
+use datadir::{
+    database::{Engines, Source},
+    failure::Damaged,
+};
 use engine::RocksEngine;
 use futures::{StreamExt, stream};
 use mvcc::{CompactionProgress, Engine};
@@ -22,10 +26,6 @@ use super::{
     moment::RestoreSource,
     progress::{size, with_progress},
     scratch::{Scratch, Workspace},
-};
-use crate::{
-    database::{Engines, Source},
-    failure::Damaged,
 };
 
 /// Unflushed bytes of the engine at which it is flushed.

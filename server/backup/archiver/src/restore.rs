@@ -6,12 +6,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use ::snapshot::{Founding, FoundingMember, Revisions, Rows, Target};
 use anyhow::{Context, ensure};
 use archive::{Archive, Listing, plan};
 use aws_lc_rs::digest;
 use config::{BackupRestore, RestoreOutput};
 use contract::{IDENTITY_FILE, Identity, backup::Restored};
+use datadir::{folder_of, read_identity, sync_folder, write_synced};
+use snapshot::{Founding, FoundingMember, Revisions, Rows, Target};
 use tokio::task::spawn_blocking;
 
 use super::{
@@ -20,11 +21,6 @@ use super::{
     replay::{DamagedBase, Replayed, replay},
     rows::{Restorable, Users},
     scratch::Scratch,
-};
-use crate::{
-    export::folder_of,
-    guard::{read_identity, write_synced},
-    node::sync_folder,
 };
 
 /// A restored cluster starts this far above the newest archived revision. Clients may have seen revisions that were

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use ::snapshot::Rows;
 use mvcc::{Direction, Family, Read};
 use prost::Message;
 use proto::leasepb::Lease;
+use snapshot::Rows;
 use state::{BucketSink, CopyError};
 
 /// The families with users, roles and whether authentication is on.

@@ -3,16 +3,15 @@
 use std::time::Duration;
 
 use archive::Archive;
+use client::Members;
 use config::BackupRun;
+use listen::{Options, TlsMode};
+use process::command::wait_for_signal;
 use tokio::{runtime::Handle, sync::watch, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::{client::Members, follow::Follower, scratch::Scratch, status::Status, upkeep::Upkeep};
-use crate::{
-    listen::{self, Options, TlsMode},
-    snapshot::wait_for_signal,
-};
+use super::{follow::Follower, scratch::Scratch, status::Status, upkeep::Upkeep};
 
 /// How long the last log objects may take after a signal.
 const LAST_WRITE: Duration = Duration::from_secs(10);

@@ -6,10 +6,10 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
+use datadir::free_bytes;
 use tempfile::TempDir;
 
 use super::progress::size;
-use crate::node::free_bytes;
 
 /// The beginning of the names of temporary folders.
 const PREFIX: &str = ".cairn-restore-";

@@ -5,17 +5,15 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use archive::Location;
 use axum::{Json, Router, extract, routing::get};
 use contract::backup::{Problem, REPORT_PATH, Reason, Report};
+use datadir::free_bytes;
+use metrics::{Text, process_metrics};
 use parking_lot::{Mutex, MutexGuard};
+use process::format_error;
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep},
 };
 use tracing::error;
-
-use crate::{
-    failure,
-    node::{Text, free_bytes, process_metrics},
-};
 
 /// A longer lag is a problem. It is below ten seconds when all is healthy.
 const MAX_LAG: Duration = Duration::from_secs(60);
@@ -65,7 +63,7 @@ impl Status {
 
     /// Logs a failure, and reports it until it is cleared.
     pub fn report_failure(&self, reason: Reason, error: &anyhow::Error) {
-        let error = failure::describe(error);
+        let error = format_error(error);
         error!(?reason, error, "the backup has a problem; retrying");
         self.lock().failures.insert(reason, error);
     }
@@ -102,7 +100,7 @@ impl Status {
             .route(
                 "/metrics",
                 get(async |status: extract::State<Self>| {
-                    process_metrics() + &status.lock().metrics()
+                    process_metrics().0 + &status.lock().metrics()
                 }),
             )
             .with_state(self.clone())
@@ -264,7 +262,7 @@ mod tests {
     fn every_reason_and_metric_is_documented() {
         for reason in Reason::ALL {
             assert!(
-                include_str!("../../../docs/conditions.md")
+                include_str!("../../../../docs/conditions.md")
                     .contains(&format!("`{}`", reason.name())),
                 "{reason:?}"
             );
@@ -277,7 +275,7 @@ mod tests {
             .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
         {
             assert!(
-                include_str!("../../../docs/metrics.md").contains(name),
+                include_str!("../../../../docs/metrics.md").contains(name),
                 "{name}"
             );
         }

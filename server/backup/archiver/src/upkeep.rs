@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use archive::{Archive, Base, Retention};
+use client::{FollowError, Members};
 use config::BackupRun;
 use contract::backup::Reason;
 use tokio::{
@@ -15,7 +16,6 @@ use tracing::{info, warn};
 
 use super::{
     backoff, base,
-    client::{FollowError, Members},
     follow::ArchivePosition,
     now,
     scratch::Scratch,

@@ -8,6 +8,7 @@ use archive::{
 };
 use aws_lc_rs::digest;
 use mvcc::Family;
+use process::format_error;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
@@ -19,7 +20,6 @@ use super::{
     rows::{AUTH, visit_rows, with_whole_ttl},
     scratch::Scratch,
 };
-use crate::failure;
 
 /// Checksums of the parts of a state, each with its name.
 type Checksums = [(&'static str, Vec<u8>); 4];
@@ -117,7 +117,7 @@ pub(super) async fn verify_history(
             Err(error) if is_damage(&error) => {
                 let damaged = find_damaged(archive, &listing, logs_of(&tail.objects)).await?;
                 mark(&mut listing, damaged).await;
-                problems.push(failure::describe(&error));
+                problems.push(format_error(&error));
             }
             Err(error) => return Err(error),
         }
@@ -208,7 +208,7 @@ pub(super) async fn verify_base(
     let (problem, damaged) = match compared.await {
         // A replay ends at the first damaged object. There may be more.
         Err(error) if is_damage(&error) => (
-            Some(failure::describe(&error)),
+            Some(format_error(&error)),
             find_damaged(archive, listing, objects).await?,
         ),
         compared => (compared?, Vec::new()),
@@ -224,7 +224,7 @@ pub(super) async fn verify_base(
 
 fn is_damage(error: &anyhow::Error) -> bool {
     error.is::<DamagedBase>()
-        || error.is::<failure::Damaged>()
+        || error.is::<datadir::failure::Damaged>()
         || error.downcast_ref().is_some_and(archive::Error::is_damage)
 }
 

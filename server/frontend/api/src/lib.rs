@@ -73,7 +73,7 @@ use interceptor::Intercepted;
 pub use interceptor::Interceptor;
 pub use linger::with_draining;
 pub use meter::Meter;
-pub use slow::{Remote, SlowThresholds, format_timestamp};
+pub use slow::{Remote, SlowThresholds};
 pub use snapshot::SnapshotFile;
 
 /// Bytes that a request may have beyond `max_request_bytes`, for framing and metadata, as in etcd.

@@ -2,7 +2,6 @@
 //! request path touches only atomics.
 
 mod call;
-mod latency;
 mod text;
 
 use std::{
@@ -13,8 +12,13 @@ use std::{
 use parking_lot::RwLock;
 
 pub(crate) use self::call::MeteredCall;
-use self::latency::LatencyHistogram;
 use crate::methods::{CODES, METHODS};
+
+/// Bucket bounds in seconds: the defaults of Prometheus' Go library.
+const LATENCY_BOUNDS: [f64; 11] = [
+    0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
+];
+type LatencyHistogram = metrics::Histogram<{ LATENCY_BOUNDS.len() }>;
 
 /// Maximum number of client versions that get their own series. Clients choose the text.
 const MAX_CLIENT_VERSIONS: usize = 32;
@@ -90,7 +94,7 @@ impl Meter {
         let handling = || {
             METHODS
                 .iter()
-                .map(|_| LatencyHistogram::default())
+                .map(|_| LatencyHistogram::with_bounds(LATENCY_BOUNDS))
                 .collect()
         };
         Self {

@@ -8,6 +8,7 @@ use std::{
 };
 
 use jiff::{Timestamp, tz::TimeZone};
+use logging::format_timestamp;
 use prost::Message;
 use proto::{
     etcdserverpb::{
@@ -31,17 +32,6 @@ pub struct SlowThresholds {
     pub unary: Duration,
     /// For reads: `--warning-apply-duration`.
     pub apply: Duration,
-}
-
-/// Formats a time for log lines: local time with the offset from UTC.
-pub fn format_timestamp(time: Timestamp, zone: &TimeZone) -> String {
-    let time = time.to_zoned(zone.clone());
-    let form = if time.offset().is_zero() {
-        "%Y-%m-%dT%H:%M:%S%.6fZ"
-    } else {
-        "%Y-%m-%dT%H:%M:%S%.6f%z"
-    };
-    time.strftime(form).to_string()
 }
 
 /// Times a call in progress.
@@ -280,23 +270,9 @@ impl LoggedRequest for TxnRequest {
 
 #[cfg(test)]
 mod tests {
-    use jiff::tz::Offset;
     use proto::etcdserverpb::{RequestOp, ResponseOp, request_op, response_op};
 
     use super::*;
-
-    #[test]
-    fn times_are_those_of_the_zone() {
-        let time = Timestamp::UNIX_EPOCH;
-        for (hours, expected) in [
-            (0, "1970-01-01T00:00:00.000000Z"),
-            (9, "1970-01-01T09:00:00.000000+0900"),
-            (-5, "1969-12-31T19:00:00.000000-0500"),
-        ] {
-            let zone = TimeZone::fixed(Offset::constant(hours));
-            assert_eq!(format_timestamp(time, &zone), expected);
-        }
-    }
 
     #[test]
     fn request_stats_match_etcds() {

@@ -1,10 +1,7 @@
 //! The public keys of an issuer (RFC 7517), and the check of a signature.
 
-use std::fmt;
-
-use aws_lc_rs::signature::{ECDSA_P521_SHA512_FIXED, UnparsedPublicKey};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use jsonwebtoken::{Algorithm as Common, DecodingKey};
+use jwt::{Algorithm, KeyType, PublicKey, VerifyingKey};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -17,67 +14,14 @@ use crate::{
 /// The sizes of RSA keys that are accepted, in bytes.
 const RSA_BYTES: std::ops::RangeInclusive<usize> = 2048 / 8..=8192 / 8;
 
-/// The type and curve of a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Rsa,
-    P256,
-    P384,
-    P521,
-    Ed25519,
-}
-
-/// A signature algorithm.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Algorithm {
-    Common(Common),
-    /// jsonwebtoken lacks it.
-    Es512,
-}
+/// The first byte of a point that has both coordinates.
+const UNCOMPRESSED_POINT: u8 = 4;
 
 /// The accepted algorithms. None has a shared secret: the public key could then serve as that secret.
-pub(crate) fn algorithm(name: &str) -> Option<(Algorithm, Kind)> {
-    let (common, kind) = match name {
-        "RS256" => (Common::RS256, Kind::Rsa),
-        "RS384" => (Common::RS384, Kind::Rsa),
-        "RS512" => (Common::RS512, Kind::Rsa),
-        "PS256" => (Common::PS256, Kind::Rsa),
-        "PS384" => (Common::PS384, Kind::Rsa),
-        "PS512" => (Common::PS512, Kind::Rsa),
-        "ES256" => (Common::ES256, Kind::P256),
-        "ES384" => (Common::ES384, Kind::P384),
-        "ES512" => return Some((Algorithm::Es512, Kind::P521)),
-        // RFC 9864 adds the second name.
-        "EdDSA" | "Ed25519" => (Common::EdDSA, Kind::Ed25519),
-        _ => return None,
-    };
-    Some((Algorithm::Common(common), kind))
-}
-
-impl Algorithm {
-    fn is_signed(self, token: &Token<'_>, key: &DecodingKey) -> bool {
-        let signed = token.signed.as_bytes();
-        match self {
-            Self::Common(common) => {
-                jsonwebtoken::crypto::verify(token.signature, signed, key, common).unwrap_or(false)
-            }
-            Self::Es512 => {
-                let signature = URL_SAFE_NO_PAD.decode(token.signature).unwrap_or_default();
-                let point = key.try_get_as_bytes().unwrap_or_default();
-                let key = UnparsedPublicKey::new(&ECDSA_P521_SHA512_FIXED, point);
-                key.verify(signed, &signature).is_ok()
-            }
-        }
-    }
-}
-
-impl fmt::Display for Algorithm {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Common(common) => write!(f, "{common:?}"),
-            Self::Es512 => f.write_str("ES512"),
-        }
-    }
+pub(crate) fn algorithm(name: &str) -> Option<Algorithm> {
+    // RFC 9864 adds a second name.
+    let name = if name == "Ed25519" { "EdDSA" } else { name };
+    Algorithm::from_name(name).filter(|algorithm| algorithm.key_type() != KeyType::Secret)
 }
 
 /// The signing keys of an issuer.
@@ -92,10 +36,10 @@ pub(crate) struct KeySet {
 
 struct Key {
     id: Option<String>,
-    kind: Kind,
+    key_type: KeyType,
     /// The only algorithm that it may be used with.
     algorithm: Option<Algorithm>,
-    public: DecodingKey,
+    public: PublicKey,
 }
 
 #[derive(Deserialize)]
@@ -123,7 +67,7 @@ impl KeySet {
     pub fn of(document: Value) -> Result<Self, String> {
         let listed = document.get("keys").and_then(Value::as_array);
         let listed = listed.ok_or("the document is not a key set: it has no array \"keys\"")?;
-        let keys: Vec<Key> = listed.iter().filter_map(Key::of).collect();
+        let keys: Vec<Key> = listed.iter().filter_map(Key::from_jwk).collect();
         if keys.len() > MAX_KEYS {
             return Err(format!("the key set has more than {MAX_KEYS} signing keys"));
         }
@@ -144,16 +88,17 @@ impl KeySet {
 
     /// Checks that one of the keys has signed the token.
     pub fn check_signature(&self, token: &Token<'_>) -> Result<(), Refusal> {
-        let (algorithm, kind) = token.algorithm()?;
+        let algorithm = token.algorithm()?;
         let id = token.key_id();
         let fits = |key: &&Key| {
-            key.kind == kind
+            key.key_type == algorithm.key_type()
                 && key.algorithm.is_none_or(|only| only == algorithm)
                 && (id.is_none() || key.id.is_none() || key.id.as_deref() == id)
         };
         let mut refusal = Reason::UnknownKey;
         for key in self.keys.iter().filter(fits).take(MAX_KEYS_TRIED) {
-            if algorithm.is_signed(token, &key.public) {
+            let key = VerifyingKey::new(algorithm, &key.public);
+            if key.is_some_and(|key| key.has_signed(&token.jwt)) {
                 return Ok(());
             }
             refusal = Reason::Signature;
@@ -168,7 +113,7 @@ impl KeySet {
 }
 
 impl Key {
-    fn of(value: &Value) -> Option<Self> {
+    fn from_jwk(value: &Value) -> Option<Self> {
         let jwk = Jwk::deserialize(value).ok()?;
         let may_verify = |operations: &Vec<String>| operations.iter().any(|op| op == "verify");
         if jwk.purpose.as_ref().is_some_and(|purpose| purpose != "sig")
@@ -176,9 +121,10 @@ impl Key {
         {
             return None;
         }
+
         let point = |length| {
             let (x, y) = (number(jwk.x.as_ref()?)?, number(jwk.y.as_ref()?)?);
-            let mut point = vec![4];
+            let mut point = vec![UNCOMPRESSED_POINT];
             for coordinate in [x, y] {
                 point.resize(
                     point.len() + usize::checked_sub(length, coordinate.len())?,
@@ -186,30 +132,32 @@ impl Key {
                 );
                 point.extend(coordinate);
             }
-            Some(DecodingKey::from_ec_der(&point))
+            Some(PublicKey::Encoded(point))
         };
-        let (kind, public) = match (jwk.kty.as_str(), jwk.crv.as_deref()) {
+
+        let (key_type, public) = match (jwk.kty.as_str(), jwk.crv.as_deref()) {
             ("RSA", _) => {
                 let modulus = number(jwk.n.as_ref()?).filter(|n| RSA_BYTES.contains(&n.len()))?;
-                let key = DecodingKey::from_rsa_raw_components(&modulus, &number(jwk.e.as_ref()?)?);
-                (Kind::Rsa, key)
+                let exponent = number(jwk.e.as_ref()?)?;
+                (KeyType::Rsa, PublicKey::Rsa { modulus, exponent })
             }
-            ("EC", Some("P-256")) => (Kind::P256, point(32)?),
-            ("EC", Some("P-384")) => (Kind::P384, point(48)?),
-            ("EC", Some("P-521")) => (Kind::P521, point(66)?),
+            ("EC", Some("P-256")) => (KeyType::P256, point(32)?),
+            ("EC", Some("P-384")) => (KeyType::P384, point(48)?),
+            ("EC", Some("P-521")) => (KeyType::P521, point(66)?),
             ("OKP", Some("Ed25519")) => {
                 let bytes = decode(jwk.x.as_ref()?).filter(|bytes| bytes.len() == 32)?;
-                (Kind::Ed25519, DecodingKey::from_ed_der(&bytes))
+                (KeyType::Ed25519, PublicKey::Encoded(bytes))
             }
             _ => return None,
         };
+
         let algorithm = match &jwk.alg {
-            Some(name) => Some(algorithm(name).filter(|(_, of)| *of == kind)?.0),
+            Some(name) => Some(algorithm(name).filter(|only| only.key_type() == key_type)?),
             None => None,
         };
         Some(Self {
             id: jwk.kid,
-            kind,
+            key_type,
             algorithm,
             public,
         })

@@ -2,11 +2,10 @@
 
 use std::{sync::Arc, time::UNIX_EPOCH};
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::Value;
 
 use crate::{
-    key_set::{self, Algorithm, Kind},
+    key_set,
     limits::{CLOCK_SKEW, MAX_TOKEN_BYTES, MAX_USER_BYTES},
     refusal::{Reason, Refusal, quote, show},
     settings::Issuer,
@@ -25,11 +24,7 @@ pub(crate) fn now() -> f64 {
 
 /// A token that is parsed and not yet trusted.
 pub(crate) struct Token<'a> {
-    /// The header and the claims, as they were signed.
-    pub signed: &'a str,
-    pub signature: &'a str,
-    header: Value,
-    claims: Value,
+    pub jwt: jwt::Token<'a>,
 }
 
 /// What a valid token proves.
@@ -48,41 +43,25 @@ impl<'a> Token<'a> {
                 "it has more than {MAX_TOKEN_BYTES} bytes"
             )));
         }
-        let parts = text.rsplit_once('.').and_then(|(signed, signature)| {
-            let (header, claims) = signed.split_once('.')?;
-            (!claims.contains('.')).then_some((signed, header, claims, signature))
-        });
-        let (signed, header, claims, signature) =
-            parts.ok_or_else(|| malformed("it is not a signed JWT, which has three parts"))?;
-        let object = |part: &str| {
-            let value: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()?;
-            value.is_object().then_some(value)
-        };
-        let unreadable =
-            || malformed("its header or its claims are not a JSON object in base64url");
-        Ok(Self {
-            signed,
-            signature,
-            header: object(header).ok_or_else(unreadable)?,
-            claims: object(claims).ok_or_else(unreadable)?,
-        })
+        let jwt = jwt::Token::parse(text).map_err(|error| malformed(&error.to_string()))?;
+        Ok(Self { jwt })
     }
 
     pub fn issuer(&self) -> Option<&str> {
-        self.claims["iss"].as_str()
+        self.jwt.claims["iss"].as_str()
     }
 
     /// Keys and URLs in the header (`jwk`, `jku`, `x5u`) are ignored: a token cannot bring its own key.
     pub fn key_id(&self) -> Option<&str> {
-        self.header["kid"].as_str()
+        self.jwt.header["kid"].as_str()
     }
 
-    pub fn algorithm(&self) -> Result<(Algorithm, Kind), Refusal> {
-        if self.header.get("crit").is_some() {
+    pub fn algorithm(&self) -> Result<jwt::Algorithm, Refusal> {
+        if self.jwt.header.get("crit").is_some() {
             let problem = "its header has crit, and no extension is supported";
             return Err(Reason::Algorithm.because(problem));
         }
-        let name = self.header["alg"].as_str().unwrap_or_default();
+        let name = self.jwt.header["alg"].as_str().unwrap_or_default();
         key_set::algorithm(name).ok_or_else(|| {
             Reason::Algorithm.because(format!(
                 "its algorithm is {}; only RS*, PS*, ES256, ES384, ES512 and EdDSA are accepted",
@@ -93,7 +72,7 @@ impl<'a> Token<'a> {
 
     /// Checks the claims of a token whose signature is valid.
     pub fn check_claims(&self, issuer: &Issuer, now: f64) -> Result<Verified, Refusal> {
-        let subject = || show(&self.claims["sub"]);
+        let subject = || show(&self.jwt.claims["sub"]);
         let with_subject = |refusal: Refusal| Refusal {
             detail: format!("{} (subject {})", refusal.detail, subject()),
             ..refusal
@@ -109,7 +88,7 @@ impl<'a> Token<'a> {
     }
 
     fn check_audience(&self, issuer: &Issuer) -> Result<(), Refusal> {
-        let found = &self.claims["aud"];
+        let found = &self.jwt.claims["aud"];
         let is_ours = |value: &Value| issuer.audiences.iter().any(|ours| value == ours);
         if elements(found).iter().any(is_ours) {
             return Ok(());
@@ -126,13 +105,13 @@ impl<'a> Token<'a> {
         let time = |name: &str| {
             let missing =
                 || Reason::Claims.because(format!("its claim {name} is missing or not a number"));
-            self.claims[name].as_f64().ok_or_else(missing)
+            self.jwt.claims[name].as_f64().ok_or_else(missing)
         };
         let expiry = time("exp")?;
         if now >= expiry + skew {
             return Err(Reason::Expired.because(format!("it expired {:.0} s ago", now - expiry)));
         }
-        if self.claims.get("nbf").is_some() {
+        if self.jwt.claims.get("nbf").is_some() {
             let early = time("nbf")? - now;
             if early > skew {
                 let problem = format!("it becomes valid in {early:.0} s; check the clocks");
@@ -188,10 +167,10 @@ impl<'a> Token<'a> {
 
     /// Entra ID has a claim of its own, in some tokens as "1".
     fn is_email_verified(&self) -> bool {
-        match &self.claims["email_verified"] {
+        match &self.jwt.claims["email_verified"] {
             Value::Null => ["true", "1"]
                 .iter()
-                .any(|yes| has_text(&self.claims["xms_edov"], yes)),
+                .any(|yes| has_text(&self.jwt.claims["xms_edov"], yes)),
             verified => has_text(verified, "true"),
         }
     }
@@ -199,9 +178,9 @@ impl<'a> Token<'a> {
     /// A name that begins with a slash is a JSON pointer. A missing claim is null.
     fn claim(&self, name: &str) -> &Value {
         if name.starts_with('/') {
-            self.claims.pointer(name).unwrap_or(&Value::Null)
+            self.jwt.claims.pointer(name).unwrap_or(&Value::Null)
         } else {
-            &self.claims[name]
+            &self.jwt.claims[name]
         }
     }
 }

@@ -12,6 +12,8 @@
 mod client;
 mod registry;
 mod srv;
+mod urls;
 
 pub use registry::{Error, Options, join};
 pub use srv::{Clients, LookupError, Record, Resolver, Servers};
+pub use urls::resolve_urls;

@@ -53,7 +53,7 @@ impl Drop for Listed {
 }
 
 /// Serves the list.
-pub(crate) fn router() -> Router {
+pub fn router() -> Router {
     Router::new().route(CLIENTS_PATH, api::get(async || Json(report())))
 }
 

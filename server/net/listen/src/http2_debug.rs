@@ -18,13 +18,13 @@ const SETTING: &str = "http2debug=2";
 const SECRET: [&str; 2] = ["token", "authorization"];
 
 /// Whether the environment enables it.
-pub(crate) fn is_enabled() -> bool {
+pub fn is_enabled() -> bool {
     let settings = std::env::var(VARIABLE).unwrap_or_default();
     settings.split(',').any(|setting| setting == SETTING)
 }
 
 /// Makes a router print request headers, if that is enabled.
-pub(crate) fn wrap(router: Router) -> Router {
+pub fn wrap(router: Router) -> Router {
     if is_enabled() {
         router.layer(axum::middleware::from_fn(print_headers))
     } else {

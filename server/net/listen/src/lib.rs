@@ -1,9 +1,18 @@
-//! The accept loop: HTTP/1.1 and HTTP/2 on one port, over TCP or a unix socket, plain or with TLS. hyper serves
-//! HTTP/1.1, and the crate `http2` the other.
+//! The listeners of a server.
+//!
+//! Owns: sockets and the accept loop: HTTP/1.1 and HTTP/2 on one port, over TCP or a unix socket, plain or with TLS.
+//! hyper serves HTTP/1.1, and the crate `http2` the other. Also the endpoints that describe the process itself.
+//!
+//! Must never know: the store behind its routes.
+//!
+//! Start reading in `serve`.
 
-pub(crate) mod clients;
+pub mod certificates;
+pub mod clients;
 mod http1;
+pub mod http2_debug;
 mod options;
+pub mod pprof;
 mod service;
 mod socket;
 
@@ -19,6 +28,7 @@ use std::{
 use api::CommonName;
 use bytes::Bytes;
 use http2::PREFACE;
+use process::files;
 use serde_json::json;
 use tls::{Acceptor, Reason, Rejected, TlsStream};
 use tokio::{
@@ -37,17 +47,16 @@ use self::{
     service::{Peer, Service},
     socket::Plain,
 };
-pub(crate) use self::{
+pub use self::{
     options::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Options, PingRule},
     service::Routes,
     socket::{BoundSockets, bind, bind_tcp},
 };
-use crate::files;
 
 /// The name of client listeners.
-pub(crate) const CLIENT: &str = "client";
+pub const CLIENT: &str = "client";
 /// The name of peer listeners.
-pub(crate) const PEER: &str = "peer";
+pub const PEER: &str = "peer";
 /// Maximum number of connections of one kind. Further ones wait to be accepted.
 const MAX_CONNECTIONS: usize = 20_000;
 /// The first byte of a TLS connection: the record type of a handshake. No HTTP request begins with it.
@@ -74,7 +83,7 @@ static CONNECTION_LIMITS: LazyLock<[Arc<Semaphore>; 3]> = LazyLock::new(|| {
 static CLIENTS: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
 /// How many connections clients have open, with TLS or without.
-pub(crate) fn count_clients(secured: bool) -> u64 {
+pub fn count_clients(secured: bool) -> u64 {
     CLIENTS[usize::from(secured)].load(Relaxed)
 }
 
@@ -97,7 +106,7 @@ impl Drop for ConnectionGuard {
 
 /// Whether a listener uses TLS.
 #[derive(Clone, Debug)]
-pub(crate) enum TlsMode {
+pub enum TlsMode {
     /// No TLS.
     Plain,
     /// TLS.
@@ -111,7 +120,7 @@ type Stream = Either<Plain, Box<TlsStream<Plain>>>;
 
 /// Serves routes on a bound socket until `stop` turns true, then drains open requests briefly. `name` is the kind of
 /// listener.
-pub(crate) async fn serve(
+pub async fn serve(
     bound: BoundSockets,
     name: &'static str,
     tls_mode: TlsMode,

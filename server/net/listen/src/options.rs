@@ -5,15 +5,16 @@ use std::time::Duration;
 use api::Serves;
 use config::Config;
 
-/// The default keepalive interval and timeout of Go's gRPC server.
-pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
-pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The default keepalive interval of Go's gRPC server.
+pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
+/// How long such a ping waits for its answer, by default.
+pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The minimum ping interval of Go's gRPC server when the flag is 0.
 const DEFAULT_MIN_PING_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 /// Settings for the connections of a listener.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Options {
+pub struct Options {
     /// Maximum number of streams on one connection.
     pub max_concurrent_streams: u32,
     /// Idle time before the server sends a keepalive ping.
@@ -76,7 +77,7 @@ impl Options {
 
 /// How often clients may ping.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PingRule {
+pub struct PingRule {
     /// The minimum ping interval during a call.
     pub min_interval: Duration,
     /// Whether the policy also applies to TLS connections. In etcd it does not on a port that also serves HTTP, because

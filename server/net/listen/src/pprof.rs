@@ -1,11 +1,6 @@
 //! CPU and heap profiles for Go's `pprof` tools, below `/debug/pprof` as in etcd. Profiles specific to the Go runtime
 //! are not available.
 
-mod allocator;
-mod cpu;
-mod format;
-mod heap;
-
 use api::error_response;
 use axum::{
     Router,
@@ -14,15 +9,15 @@ use axum::{
     response::{Html, IntoResponse, Response},
     routing::any,
 };
-
-use crate::failure;
-
-pub(crate) use allocator::{Allocator, disable_page_retention, release_free_pages, start_sampling};
+use process::{
+    format_error,
+    profile::{cpu, heap},
+};
 
 const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
 
 /// The endpoints.
-pub(crate) fn router() -> Router {
+pub fn router() -> Router {
     let of_heap = |kind| any(move |query: RawQuery| heap_profile(kind, query));
     Router::new()
         .route("/debug/pprof/", any(index))
@@ -65,10 +60,7 @@ async fn cpu_profile(query: RawQuery) -> Response {
     match cpu::take(parameter(&query, "seconds")).await {
         Ok(profile) => file("profile", profile),
         Err(error) => {
-            let text = format!(
-                "Could not enable CPU profiling: {}",
-                failure::describe(&error)
-            );
+            let text = format!("Could not enable CPU profiling: {}", format_error(&error));
             error_response(StatusCode::INTERNAL_SERVER_ERROR, text)
         }
     }
@@ -85,10 +77,7 @@ async fn heap_profile(kind: heap::Kind, query: RawQuery) -> Response {
     match heap::take(kind).await {
         Ok(profile) => file(kind.name(), profile),
         Err(error) => {
-            let text = format!(
-                "Could not take a heap profile: {}",
-                failure::describe(&error)
-            );
+            let text = format!("Could not take a heap profile: {}", format_error(&error));
             error_response(StatusCode::INTERNAL_SERVER_ERROR, text)
         }
     }

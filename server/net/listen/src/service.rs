@@ -13,7 +13,8 @@ use tower::ServiceExt;
 
 /// What a listener serves.
 #[derive(Clone)]
-pub(crate) struct Routes {
+pub struct Routes {
+    /// Answers every request that is not a hot call.
     pub router: Router,
     /// The calls that bypass the router.
     pub hot: Option<Arc<dyn HotCalls>>,

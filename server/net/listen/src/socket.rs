@@ -23,13 +23,15 @@ const BACKLOG: i32 = 1024;
 pub(super) type Plain = Either<TcpStream, UnixStream>;
 
 /// Sockets that are bound and do not accept yet.
-pub(crate) enum BoundSockets {
+pub enum BoundSockets {
+    /// A TCP port.
     Tcp(TcpListener),
+    /// A unix socket.
     Unix(UnixListener),
 }
 
 /// Binds the address of a URL.
-pub(crate) fn bind(url: &Url, options: Options) -> anyhow::Result<BoundSockets> {
+pub fn bind(url: &Url, options: Options) -> anyhow::Result<BoundSockets> {
     if let Some(path) = url.socket_path() {
         // Remove a stale socket of an earlier process.
         let _ = std::fs::remove_file(&path);
@@ -55,7 +57,7 @@ pub(crate) fn bind(url: &Url, options: Options) -> anyhow::Result<BoundSockets> 
 
 /// Binds an address. As with Go's `net.Listen`, both `0.0.0.0` and `[::]` listen on IPv4 and IPv6. On a machine without
 /// IPv6, `0.0.0.0` listens on IPv4 only.
-pub(crate) fn bind_tcp(mut address: SocketAddr, reuse_port: bool) -> std::io::Result<TcpListener> {
+pub fn bind_tcp(mut address: SocketAddr, reuse_port: bool) -> std::io::Result<TcpListener> {
     if let ip @ IpAddr::V4(_) = address.ip().to_canonical() {
         // It may be an IPv4-mapped IPv6 address.
         address.set_ip(ip);

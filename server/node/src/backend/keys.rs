@@ -14,7 +14,7 @@ use proto::{
 use state::{AuthInfo, Error, Published, Reply};
 
 use super::{NodeBackend, expect_reply};
-use crate::node::{interceptor::value_length, parts, shared::Snapshot, telemetry, watches};
+use crate::{interceptor::value_length, parts, shared::Snapshot, telemetry, watches};
 
 /// A value that a put keeps is in memory about this often, on its way into RocksDB.
 const COPIES_OF_KEPT_VALUES: usize = 4;

@@ -12,7 +12,7 @@ use state::{Auth, AuthInfo, Error, Reply, Revoked};
 use tokio::time::{sleep, timeout};
 
 use super::{NodeBackend, POLL_INTERVAL, expect_reply};
-use crate::node::{parts, tasks};
+use crate::{lock_lessor, parts, tasks};
 
 impl NodeBackend {
     /// Waits until an expired lease is revoked, or this member loses leadership.
@@ -21,7 +21,7 @@ impl NodeBackend {
         let revoked = async {
             loop {
                 {
-                    let lessor = crate::node::lock_lessor(&self.shared);
+                    let lessor = lock_lessor(&self.shared);
                     if !lessor.contains(id) {
                         return Error::LeaseNotFound;
                     }
@@ -38,7 +38,7 @@ impl NodeBackend {
     /// On the primary lessor, waits until all committed entries are applied. A follower may apply a grant before this
     /// member does, and its client may already use the lease.
     pub async fn wait_granted(&self) -> Result<(), Error> {
-        if !crate::node::lock_lessor(&self.shared).is_primary() {
+        if !lock_lessor(&self.shared).is_primary() {
             return Err(Error::NotLeader);
         }
         let committed = self.shared.raft.committed.load(Ordering::Acquire);
@@ -79,7 +79,7 @@ impl NodeBackend {
     /// Confirms leadership before an unknown lease is reported as not found. A new leader may have granted the lease
     /// while this member still considers itself the leader.
     async fn confirm_unknown_lease(&self, id: i64) -> Result<(), Error> {
-        if crate::node::lock_lessor(&self.shared).contains(id) {
+        if lock_lessor(&self.shared).contains(id) {
             return Ok(());
         }
         self.confirm_leadership().await
@@ -87,8 +87,7 @@ impl NodeBackend {
 
     /// Whether a lease is renewed without waiting for the apply backlog. It could expire behind one large write.
     fn renews_at_once(&self, id: i64) -> bool {
-        self.shared.settings.fast_lease_keep_alive
-            && crate::node::lock_lessor(&self.shared).contains(id)
+        self.shared.settings.fast_lease_keep_alive && lock_lessor(&self.shared).contains(id)
     }
 
     /// Renews a lease locally, if this member is the primary lessor.
@@ -99,12 +98,12 @@ impl NodeBackend {
             self.confirm_unknown_lease(id).await?;
         }
         // Clear the checkpoint, or the next leader would expire the lease too early.
-        let must_clear = crate::node::lock_lessor(&self.shared).must_forget_checkpoint(id);
+        let must_clear = lock_lessor(&self.shared).must_forget_checkpoint(id);
         if must_clear {
             Box::pin(tasks::checkpoint(&self.shared, vec![(id, 0)])).await?;
         }
         let renewed = {
-            let mut lessor = crate::node::lock_lessor(&self.shared);
+            let mut lessor = lock_lessor(&self.shared);
             if !lessor.is_primary() {
                 return Err(Error::NotLeader);
             }
@@ -146,7 +145,7 @@ impl NodeBackend {
         self.wait_granted().await?;
         self.confirm_unknown_lease(r.id).await?;
         let left = {
-            let lessor = crate::node::lock_lessor(&self.shared);
+            let lessor = lock_lessor(&self.shared);
             if !lessor.is_primary() {
                 return Err(Error::NotLeader);
             }
@@ -263,7 +262,7 @@ impl api::Leases for NodeBackend {
     }
 
     async fn lease_leases(&self, caller: &Caller) -> Result<LeaseLeasesResponse, Error> {
-        let mut expiries = crate::node::lock_lessor(&self.shared).expiries();
+        let mut expiries = lock_lessor(&self.shared).expiries();
         expiries.sort_unstable();
         let ids: Vec<i64> = expiries.into_iter().map(|(_, id)| id).collect();
         let permit = self.permit_lease(caller, &ids, may_read).await?;

@@ -5,7 +5,7 @@ use proto::etcdserverpb::{Member, MemberAddRequest, MemberUpdateRequest};
 use state::Error;
 
 use super::NodeBackend;
-use crate::node::membership;
+use crate::membership;
 
 impl api::Membership for NodeBackend {
     async fn member_add(&self, r: MemberAddRequest) -> Result<(Member, Vec<Member>), Error> {

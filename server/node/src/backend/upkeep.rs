@@ -26,7 +26,7 @@ use tokio::{
 use tracing::info;
 
 use super::{NodeBackend, POLL_INTERVAL, expect_reply};
-use crate::node::{
+use crate::{
     apply::ApplyInput,
     journal,
     raft::RaftInput,

@@ -13,7 +13,7 @@ use tokio::{
     sync::mpsc::{self, error::SendTimeoutError},
 };
 
-use crate::node::{pace::Pace, shared::Shared};
+use crate::{pace::Pace, shared::Shared};
 
 /// A receiver must take this much within [`STALL_TIMEOUT`].
 const PIECE_BYTES: usize = 8 * SnapshotFile::BLOB_BYTES;

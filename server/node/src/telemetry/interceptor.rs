@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use limiter::Usage;
+use metrics::Text;
 
-use super::Text;
-use crate::node::shared::Shared;
+use crate::shared::Shared;
 
 /// Maximum number of accounts with series of their own: prefixes first, then the busiest clients.
 const MAX_ACCOUNTS: usize = 200;

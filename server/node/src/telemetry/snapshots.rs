@@ -6,9 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use metrics::{Histogram, Text};
 use parking_lot::Mutex;
-
-use super::text::{Histogram, Text};
 
 /// Snapshot transfers to one member, or from one.
 #[derive(Debug, Default)]

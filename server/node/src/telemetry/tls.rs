@@ -2,10 +2,8 @@
 
 use std::sync::Arc;
 
+use metrics::Text;
 use tls::{Tls, TlsState};
-
-use super::text::Text;
-use crate::listen;
 
 /// Writes the metrics of all listeners. A member without any TLS reports only its client connections.
 pub(crate) fn write(all: &[Arc<Tls>], text: &mut Text) {

@@ -11,16 +11,17 @@ use anyhow::{Context, ensure};
 use bolt::{Database, Plan};
 use engine::RocksEngine;
 use mvcc::{Read, Store};
+use process::files;
 use snapshot::{State, has_intact_sum};
 use state::{Applied, BucketRow, BucketSource, Members, Version};
 
-use crate::{engine_files, failure::Damaged, files};
+use crate::{engine_files, failure::Damaged};
 
 /// Computes the page layout of a state from the lengths of its rows.
 ///
 /// # Errors
 /// The engine fails.
-pub(crate) fn plan<S: Read>(rows: &S) -> io::Result<Plan> {
+pub fn plan<S: Read>(rows: &S) -> io::Result<Plan> {
     snapshot::plan(&State(rows))
 }
 
@@ -28,18 +29,19 @@ pub(crate) fn plan<S: Read>(rows: &S) -> io::Result<Plan> {
 ///
 /// # Errors
 /// The engine or the sink fails.
-pub(crate) fn write<S: Read>(rows: &S, plan: Plan, sink: impl Write) -> io::Result<()> {
+pub fn write<S: Read>(rows: &S, plan: Plan, sink: impl Write) -> io::Result<()> {
     snapshot::write(&State(rows), plan, sink)
 }
 
 /// The folder and the options of a member's engines.
 #[derive(Clone, Debug)]
-pub(crate) struct Engines {
+pub struct Engines {
     folder: PathBuf,
     options: engine::Options,
 }
 
 impl Engines {
+    /// The engines in `folder`.
     pub fn new(folder: PathBuf) -> Self {
         Self {
             folder,
@@ -136,7 +138,7 @@ fn without_free_space(engine: RocksEngine) -> anyhow::Result<RocksEngine> {
 }
 
 /// An external state from which an engine can be built.
-pub(crate) struct Source {
+pub struct Source {
     content: Content,
     path: PathBuf,
     applied: Applied,
@@ -186,7 +188,7 @@ impl Source {
 ///
 /// # Errors
 /// The database fails either check.
-pub(crate) fn check_sent(file: &Path, index: u64) -> anyhow::Result<()> {
+pub fn check_sent(file: &Path, index: u64) -> anyhow::Result<()> {
     let database = open(file)?;
     database.check()?;
     ends_at(applied_in(&database)?, index)
@@ -220,7 +222,7 @@ impl BucketSource for Tables<'_> {
 }
 
 /// What an etcd's `member/snap/db` holds.
-pub(crate) enum EtcdDatabase {
+pub enum EtcdDatabase {
     /// A state.
     State(Applied),
     /// No state: the etcd ended before it applied an entry. The text says how this was recognized.
@@ -233,7 +235,7 @@ pub(crate) enum EtcdDatabase {
 ///
 /// # Errors
 /// Another process has the file open, or the disk fails.
-pub(crate) fn inspect_etcd(file: &Path) -> anyhow::Result<EtcdDatabase> {
+pub fn inspect_etcd(file: &Path) -> anyhow::Result<EtcdDatabase> {
     let opened = lock(file)?;
     if opened.metadata()?.len() == 0 {
         return Ok(EtcdDatabase::Nothing("it is empty"));
@@ -266,7 +268,7 @@ pub(crate) fn inspect_etcd(file: &Path) -> anyhow::Result<EtcdDatabase> {
 ///
 /// # Errors
 /// The file is damaged or unreadable.
-pub(crate) fn cluster_of(file: &Path) -> anyhow::Result<(Members, Option<Version>)> {
+pub fn cluster_of(file: &Path) -> anyhow::Result<(Members, Option<Version>)> {
     let database = open(file)?;
     let rows = |bucket: &[u8]| -> Result<Vec<_>, bolt::Error> { database.rows(bucket)?.collect() };
     let read = || -> anyhow::Result<_> {
@@ -278,10 +280,12 @@ pub(crate) fn cluster_of(file: &Path) -> anyhow::Result<(Members, Option<Version
 }
 
 /// Statistics about an intact database.
-pub(crate) struct DatabaseSummary {
+pub struct DatabaseSummary {
     /// The applied index.
     pub applied: u64,
+    /// The number of buckets.
     pub buckets: usize,
+    /// The number of rows in all buckets.
     pub rows: u64,
     /// Whether it has a checksum. Otherwise only the consistency of its pages was checked.
     pub summed: bool,
@@ -291,7 +295,7 @@ pub(crate) struct DatabaseSummary {
 ///
 /// # Errors
 /// The file is damaged or unreadable.
-pub(crate) fn check(file: &Path) -> anyhow::Result<DatabaseSummary> {
+pub fn check(file: &Path) -> anyhow::Result<DatabaseSummary> {
     let database = open(file)?;
     let summed = verify(&database, file)?;
     let buckets = database.buckets()?;
@@ -315,7 +319,7 @@ pub(crate) fn check(file: &Path) -> anyhow::Result<DatabaseSummary> {
 ///
 /// # Errors
 /// The file is damaged. The error says what to do.
-pub(crate) fn verify(database: &Database<File>, path: &Path) -> anyhow::Result<bool> {
+pub fn verify(database: &Database<File>, path: &Path) -> anyhow::Result<bool> {
     let summed = File::open(path).and_then(|file| has_intact_sum(&file));
     let summed = summed.with_context(|| damage_error(path))?;
     if !summed {

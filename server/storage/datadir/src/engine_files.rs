@@ -17,7 +17,7 @@ use engine::{Checkpoint, RocksEngine};
 use peer::ListedFile;
 use state::{Applied, Machine, Published};
 
-use crate::node::{ReceivedFile, SaveError, SavedSnapshot, Snapshot};
+use crate::{ReceivedFile, SaveError, SavedSnapshot};
 
 /// The list of checksums, in the format of the list that comes before the files.
 const SUMS: &str = "CAIRN_SUMS";
@@ -46,7 +46,9 @@ fn open(folder: &Path) -> anyhow::Result<RocksEngine> {
 ///
 /// # Errors
 /// The engine fails.
-pub(crate) fn read_checkpoint(checkpoint: &Checkpoint) -> anyhow::Result<Arc<Published<Snapshot>>> {
+pub fn read_checkpoint(
+    checkpoint: &Checkpoint,
+) -> anyhow::Result<Arc<Published<engine::RocksSnapshot>>> {
     let engine = Arc::new(open(checkpoint.folder())?);
     Ok(Machine::open(engine, READ_ONLY)?.published())
 }
@@ -57,7 +59,7 @@ pub(crate) fn read_checkpoint(checkpoint: &Checkpoint) -> anyhow::Result<Arc<Pub
 ///
 /// # Errors
 /// The disk or the sink fails.
-pub(crate) fn send(checkpoint: &Checkpoint, mut sink: impl Write) -> io::Result<()> {
+pub fn send(checkpoint: &Checkpoint, mut sink: impl Write) -> io::Result<()> {
     let files = checkpoint.files()?.into_iter();
     let files: Vec<_> = files
         .map(|(name, bytes)| ListedFile { name, bytes })
@@ -77,7 +79,7 @@ pub(crate) fn send(checkpoint: &Checkpoint, mut sink: impl Write) -> io::Result<
 ///
 /// # Errors
 /// The stream is not exactly the complete files of one engine.
-pub(crate) fn receive(
+pub fn receive(
     source: &mut impl Read,
     folder: &Path,
     check_space: impl Fn(u64) -> anyhow::Result<()>,
@@ -133,9 +135,10 @@ fn ensure_end(source: &mut impl Read) -> io::Result<()> {
 }
 
 /// Statistics about intact engine files.
-pub(crate) struct FilesSummary {
+pub struct FilesSummary {
     /// The last applied entry.
     pub applied: Applied,
+    /// The number of rows.
     pub rows: u64,
 }
 
@@ -144,7 +147,7 @@ pub(crate) struct FilesSummary {
 ///
 /// # Errors
 /// The files are damaged, or hold no state.
-pub(crate) fn check(folder: &Path) -> anyhow::Result<FilesSummary> {
+pub fn check(folder: &Path) -> anyhow::Result<FilesSummary> {
     let engine = open(folder)?;
     let rows = engine.verify()?;
     let state = state::persisted(&engine)?.context("the engine's files hold no state")?;
@@ -158,7 +161,7 @@ pub(crate) fn check(folder: &Path) -> anyhow::Result<FilesSummary> {
 ///
 /// # Errors
 /// A file is missing or differs.
-pub(crate) fn verify(folder: &Path) -> anyhow::Result<Applied> {
+pub fn verify(folder: &Path) -> anyhow::Result<Applied> {
     let sums = fs::read_to_string(folder.join(SUMS)).context("could not read its checksums")?;
     ensure!(!sums.is_empty(), "its list of checksums is empty");
     for line in sums.lines() {

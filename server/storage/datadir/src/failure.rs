@@ -5,12 +5,12 @@ use std::{error::Error, io};
 
 use engine::OpenError;
 use mvcc::{EngineError, Fault};
-use snafu::CleanedErrorText;
+use process::format_error;
 use state::CopyError;
 
 /// Why a member exits.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub struct Failure {
     /// The message for users.
     pub why: String,
     /// What is at fault.
@@ -36,23 +36,16 @@ impl From<&anyhow::Error> for Failure {
             first_fault(error.chain())
         };
         Self {
-            why: describe(error),
+            why: format_error(error),
             fault,
         }
     }
 }
 
-/// Formats an error and its causes. Many errors include the text of their cause, so repetitions are removed.
-pub(crate) fn describe(error: &anyhow::Error) -> String {
-    let texts = CleanedErrorText::new(error.as_ref()).map(|(_, text, _)| text);
-    let texts: Vec<String> = texts.filter(|text| !text.is_empty()).collect();
-    texts.join(": ")
-}
-
 /// Says which data of a member is damaged or missing, and what to do.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Damaged(pub String);
+pub struct Damaged(pub String);
 
 fn first_fault<'a>(errors: impl Iterator<Item = &'a (dyn Error + 'static)>) -> Fault {
     let mut faults = errors.map(fault_of);
@@ -128,12 +121,12 @@ mod tests {
         };
         let error = anyhow::Error::from(missing).context("could not start");
         assert_eq!(
-            describe(&error),
+            format_error(&error),
             "could not start: wal: cannot open /log: entity not found"
         );
         let error = anyhow::Error::from(OpenError::Engine(engine(Fault::Data)));
         assert_eq!(
-            describe(&error.context("could not open the engine")),
+            format_error(&error.context("could not open the engine")),
             "could not open the engine: engine: could not read a row: it is bad"
         );
     }

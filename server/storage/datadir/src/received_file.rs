@@ -3,22 +3,63 @@
 
 use std::{
     fs::File,
-    io::Write,
+    io::{self, ErrorKind, Write},
     time::{Duration, Instant},
 };
-
-use super::SaveError;
 
 /// Bytes between two syncs. This costs 7 % of the speed, and 1 MiB would cost a quarter.
 const SYNC_BYTES: usize = 4 << 20;
 
-pub(crate) struct ReceivedFile {
+/// A received snapshot that is durable.
+pub struct SavedSnapshot {
+    /// Its size.
+    pub bytes: u64,
+    /// How long its syncs took.
+    pub sync: Duration,
+}
+
+/// Why a snapshot was not saved.
+#[derive(Debug, thiserror::Error)]
+pub enum SaveError {
+    /// The snapshot is invalid, the transfer failed, or disk space is too low. No partial file remains.
+    #[error("could not save the snapshot: {0:#}")]
+    Refused(anyhow::Error),
+    /// The disk lost a write, and may have lost others. The process must exit.
+    #[error("could not sync a received snapshot: {0}")]
+    NotSynced(io::Error),
+}
+
+impl From<io::Error> for SaveError {
+    fn from(error: io::Error) -> Self {
+        Self::Refused(error.into())
+    }
+}
+
+impl From<anyhow::Error> for SaveError {
+    fn from(error: anyhow::Error) -> Self {
+        Self::Refused(error)
+    }
+}
+
+impl SaveError {
+    /// Classifies a sync error. A full disk has lost no data.
+    pub fn of_sync(error: io::Error) -> Self {
+        match error.kind() {
+            ErrorKind::StorageFull => error.into(),
+            _ => Self::NotSynced(error),
+        }
+    }
+}
+
+/// A file that is being received.
+pub struct ReceivedFile {
     file: File,
     unsynced_bytes: usize,
     sync_time: Duration,
 }
 
 impl ReceivedFile {
+    /// Wraps a new, empty file.
     pub fn new(file: File) -> Self {
         Self {
             file,

@@ -20,7 +20,7 @@ const WARNING: u8 = 4;
 const ERROR: u8 = 3;
 
 /// Writes each line as a journal entry. Falls back to standard error if the journal refuses it.
-pub(crate) struct Journal {
+pub struct Journal {
     socket: UnixDatagram,
     program: String,
 }

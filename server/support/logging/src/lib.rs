@@ -1,9 +1,17 @@
 //! Log lines in etcd's formats: JSON with level, ts, caller and msg, or the console format.
+//!
+//! Owns: the format of a line, and the outputs: standard streams, files with rotation, and journald.
+//!
+//! Must never know: what is logged.
+//!
+//! Start reading in `init`.
+
+mod journald;
+mod rotation;
 
 use std::{fmt, fs::OpenOptions, io, path::Path, sync::Mutex};
 
 use anyhow::Context;
-use api::format_timestamp;
 use config::{JOURNAL, Log, LogRotation};
 use jiff::{Timestamp, tz::TimeZone};
 use serde_json::{Map, Value, json};
@@ -21,7 +29,9 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-use crate::{journald::Journal, rotation::RotatingFile};
+use crate::journald::Journal;
+
+pub use crate::rotation::RotatingFile;
 
 /// The flag whose value must not be logged.
 const PASSWORD: &str = "discovery-password";
@@ -29,7 +39,7 @@ const PASSWORD: &str = "discovery-password";
 const HIDDEN: &str = "***";
 
 /// Logs as etcd's sub-commands do: JSON to standard error, at level info, or debug with `details`.
-pub(crate) fn init_default(details: bool) -> anyhow::Result<()> {
+pub fn init_default(details: bool) -> anyhow::Result<()> {
     let level = if details {
         LevelFilter::DEBUG
     } else {
@@ -54,7 +64,7 @@ fn log_panics() {
 }
 
 /// Logs the command line, without the password.
-pub(crate) fn log_arguments() {
+pub fn log_arguments() {
     let args = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned());
     let args = without_password(args.collect());
     info!(settings = %json!({ "args": args }), "Running: ");
@@ -73,7 +83,7 @@ fn without_password(mut args: Vec<String>) -> Vec<String> {
 }
 
 /// Sets up the configured log outputs.
-pub(crate) fn init(log: &Log) -> anyhow::Result<()> {
+pub fn init(log: &Log) -> anyhow::Result<()> {
     let level = match log.level.as_str() {
         "debug" => LevelFilter::DEBUG,
         "info" => LevelFilter::INFO,
@@ -109,6 +119,17 @@ fn writer(output: &str, rotation: Option<&LogRotation>) -> anyhow::Result<BoxMak
             BoxMakeWriter::new(Mutex::new(file))
         }
     })
+}
+
+/// Formats a time for log lines: local time with the offset from UTC.
+pub fn format_timestamp(time: Timestamp, zone: &TimeZone) -> String {
+    let time = time.to_zoned(zone.clone());
+    let form = if time.offset().is_zero() {
+        "%Y-%m-%dT%H:%M:%S%.6fZ"
+    } else {
+        "%Y-%m-%dT%H:%M:%S%.6f%z"
+    };
+    time.strftime(form).to_string()
 }
 
 /// The format of a line: etcd's JSON or its console format.
@@ -248,5 +269,18 @@ mod tests {
             "--name=c",
         ];
         assert_eq!(logged, expected);
+    }
+
+    #[test]
+    fn timestamps_have_the_zone_offset() {
+        let time = Timestamp::UNIX_EPOCH;
+        for (hours, expected) in [
+            (0, "1970-01-01T00:00:00.000000Z"),
+            (9, "1970-01-01T09:00:00.000000+0900"),
+            (-5, "1969-12-31T19:00:00.000000-0500"),
+        ] {
+            let zone = TimeZone::fixed(jiff::tz::Offset::constant(hours));
+            assert_eq!(format_timestamp(time, &zone), expected);
+        }
     }
 }

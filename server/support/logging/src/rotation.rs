@@ -38,7 +38,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// A rotating log file. Each write is one line, and no line is split between files.
 ///
 /// Other programs, such as logrotate, may move, remove or truncate it. The next line goes to the file at its path.
-pub(crate) struct RotatingFile {
+pub struct RotatingFile {
     path: PathBuf,
     rotation: LogRotation,
     file: File,

@@ -9,7 +9,15 @@ const START_TIME: usize = 19;
 const VIRTUAL_BYTES: usize = 20;
 const RESIDENT_PAGES: usize = 21;
 
-pub(super) fn write(text: &mut Text) {
+/// A page that begins with the metrics of this process.
+pub fn process_metrics() -> Text {
+    let mut text = Text::default();
+    write_process_metrics(&mut text);
+    text
+}
+
+/// Adds the metrics of this process to a page.
+pub fn write_process_metrics(text: &mut Text) {
     let files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as f64;
     let limit = limit("Max open files");
     text.gauge("os_fd_used", "The number of used file descriptors.", files);
@@ -58,7 +66,7 @@ impl Stat {
 }
 
 /// Seconds of CPU that the process has used; 0 without `/proc`.
-pub(crate) fn cpu_seconds() -> f64 {
+pub fn cpu_seconds() -> f64 {
     Stat::read().map_or(0.0, |stat| stat.cpu_seconds())
 }
 

@@ -8,7 +8,7 @@ use std::{
 
 /// Metrics being written.
 #[derive(Default)]
-pub(crate) struct Text(pub String);
+pub struct Text(pub String);
 
 impl Text {
     /// Writes the header of a metric family.
@@ -24,19 +24,22 @@ impl Text {
         };
     }
 
+    /// Writes a gauge without labels.
     pub fn gauge(&mut self, name: &str, help: &str, value: f64) {
         self.family(name, "gauge", help);
         self.value(name, "", value);
     }
 
+    /// Writes a counter without labels.
     pub fn counter(&mut self, name: &str, help: &str, value: f64) {
         self.family(name, "counter", help);
         self.value(name, "", value);
     }
 
-    pub fn histogram<const N: usize>(&mut self, name: &str, help: &str, of: &Histogram<N>) {
+    /// Writes a histogram without labels.
+    pub fn histogram<const N: usize>(&mut self, name: &str, help: &str, histogram: &Histogram<N>) {
         self.family(name, "histogram", help);
-        self.histogram_values(name, "", of);
+        self.histogram_values(name, "", histogram);
     }
 
     /// The values of one histogram of a family.
@@ -44,29 +47,28 @@ impl Text {
         &mut self,
         name: &str,
         labels: &str,
-        of: &Histogram<N>,
+        histogram: &Histogram<N>,
     ) {
         let comma = if labels.is_empty() { "" } else { "," };
         let mut total = 0;
-        for (bound, bucket) in of.bounds().zip(&of.buckets) {
+        for (bound, bucket) in histogram.bounds.into_iter().zip(&histogram.buckets) {
             total += bucket.load(Relaxed);
             let labels = format!("{labels}{comma}le=\"{}\"", go_float(bound));
             self.value(&format!("{name}_bucket"), &labels, total as f64);
         }
-        let count = of.count() as f64;
+        let count = histogram.count() as f64;
         let labels_inf = format!("{labels}{comma}le=\"+Inf\"");
         self.value(&format!("{name}_bucket"), &labels_inf, count);
-        let sum = of.sum();
+        let sum = histogram.sum();
         self.value(&format!("{name}_sum"), labels, sum);
         self.value(&format!("{name}_count"), labels, count);
     }
 }
 
-/// A histogram with `N` exponential buckets. Each bound is `factor` times the previous one.
+/// A histogram with `N` buckets.
 #[derive(Debug)]
-pub(crate) struct Histogram<const N: usize> {
-    first: f64,
-    factor: f64,
+pub struct Histogram<const N: usize> {
+    bounds: [f64; N],
     buckets: [AtomicU64; N],
     /// Beyond the last bucket.
     beyond: AtomicU64,
@@ -75,10 +77,20 @@ pub(crate) struct Histogram<const N: usize> {
 }
 
 impl<const N: usize> Histogram<N> {
+    /// Exponential buckets: each bound is `factor` times the previous one.
     pub fn new(first: f64, factor: f64) -> Self {
+        // Multiply step by step, as Go does. The exact bounds are labels of the series.
+        let mut bounds = [first; N];
+        for index in 1..N {
+            bounds[index] = bounds[index - 1] * factor;
+        }
+        Self::with_bounds(bounds)
+    }
+
+    /// Buckets with these upper bounds, in ascending order.
+    pub fn with_bounds(bounds: [f64; N]) -> Self {
         Self {
-            first,
-            factor,
+            bounds,
             buckets: std::array::from_fn(|_| AtomicU64::new(0)),
             beyond: AtomicU64::new(0),
             sum: AtomicU64::new(0),
@@ -90,19 +102,14 @@ impl<const N: usize> Histogram<N> {
         Self::new(0.001, 2.0)
     }
 
-    fn bounds(&self) -> impl Iterator<Item = f64> + use<N> {
-        let (first, factor) = (self.first, self.factor);
-        // Multiply step by step, as Go does. The exact bounds are labels of the series.
-        std::iter::successors(Some(first), move |bound| Some(bound * factor)).take(N)
-    }
-
+    /// Records a value.
     pub fn observe(&self, value: f64) {
         self.observe_times(value, 1);
     }
 
     /// Records the same value several times.
     pub fn observe_times(&self, value: f64, times: u64) {
-        let at = self.bounds().position(|bound| value <= bound);
+        let at = self.bounds.iter().position(|bound| value <= *bound);
         let bucket = at.map_or(&self.beyond, |at| &self.buckets[at]);
         bucket.fetch_add(times, Relaxed);
         let add = |sum| Some((f64::from_bits(sum) + value * times as f64).to_bits());
@@ -110,18 +117,22 @@ impl<const N: usize> Histogram<N> {
         let _ = self.sum.fetch_update(Relaxed, Relaxed, add);
     }
 
+    /// Records a duration in seconds.
     pub fn observe_seconds(&self, time: Duration) {
         self.observe(time.as_secs_f64());
     }
 
+    /// Records a duration in milliseconds.
     pub fn observe_millis(&self, time: Duration) {
         self.observe(time.as_secs_f64() * 1000.0);
     }
 
+    /// The sum of all values.
     pub fn sum(&self) -> f64 {
         f64::from_bits(self.sum.load(Relaxed))
     }
 
+    /// The number of values.
     pub fn count(&self) -> u64 {
         let within: u64 = self.buckets.iter().map(|bucket| bucket.load(Relaxed)).sum();
         within + self.beyond.load(Relaxed)

@@ -21,7 +21,7 @@ use rustc_hash::{FxBuildHasher, FxHashMap};
 use tikv_jemallocator::Jemalloc;
 
 /// Average bytes between two samples, as in Go.
-pub(super) const RATE: usize = 512 << 10;
+pub(crate) const RATE: usize = 512 << 10;
 /// The alignment of sampled blocks.
 const PAGE: usize = 4096;
 /// Maximum number of frames of a stack. The innermost ones are kept.
@@ -45,7 +45,7 @@ thread_local! {
 }
 
 /// Starts sampling. Earlier allocations appear in no profile.
-pub(crate) fn start_sampling() {
+pub fn start_sampling() {
     IS_ON.store(true, Relaxed);
 }
 
@@ -54,7 +54,7 @@ type Stack = Arc<[usize]>;
 
 /// How many blocks were sampled, and their bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sum {
+pub(crate) struct Sum {
     pub count: usize,
     pub bytes: usize,
 }
@@ -68,7 +68,7 @@ impl Sum {
 
 /// The samples of one stack.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sums {
+pub(crate) struct Sums {
     /// Since the start.
     pub allocated: Sum,
     /// The part of them that was freed.
@@ -95,7 +95,7 @@ fn with_samples<T>(work: impl FnOnce(&mut Samples) -> T) -> T {
 }
 
 /// All samples since the start.
-pub(super) fn samples() -> Vec<(Stack, Sums)> {
+pub(crate) fn samples() -> Vec<(Stack, Sums)> {
     with_samples(|samples| {
         let stacks = samples.stacks.iter();
         stacks
@@ -187,10 +187,28 @@ fn may_be_sample(block: *mut u8) -> bool {
     block.addr().is_multiple_of(PAGE) && !IS_BUSY.get()
 }
 
+/// Limits the arenas of glibc's allocator, unless `MALLOC_ARENA_MAX` is set. Call it before threads are started.
+///
+/// RocksDB allocates there. Whichever thread reads a block adds it to the cache, so over time the cache moves through
+/// all arenas, and each keeps the pages that it once needed. glibc allows eight arenas for each core: on two cores they
+/// took 667 MB for 71 MB in use.
+#[allow(unsafe_code)]
+pub fn limit_arenas() {
+    #[cfg(target_env = "gnu")]
+    if std::env::var_os("MALLOC_ARENA_MAX").is_none() {
+        const MIN_ARENAS: usize = 2;
+        const CORES_PER_ARENA: usize = 4;
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let arenas = (cores / CORES_PER_ARENA).max(MIN_ARENAS);
+        // SAFETY: the call takes two numbers. A failure leaves the default.
+        unsafe { libc::mallopt(libc::M_ARENA_MAX, arenas as libc::c_int) };
+    }
+}
+
 /// Returns freed pages to the system at once instead of within ten seconds, which costs page faults. Call it before
 /// threads are started: it sets the first arena, and those that are created later.
 #[allow(unsafe_code)]
-pub(crate) fn disable_page_retention() {
+pub fn disable_page_retention() {
     for name in [c"arena.0.dirty_decay_ms", c"arenas.dirty_decay_ms"] {
         let mut millis: isize = 0;
         // SAFETY: both settings are an ssize_t, which is only read during the call. A failure leaves the default.
@@ -217,7 +235,7 @@ pub(crate) fn disable_page_retention() {
 /// Returns the free pages of both allocators to the system. They do that by themselves only while they are busy, and
 /// glibc only for the end of an arena.
 #[allow(unsafe_code)]
-pub(crate) fn release_free_pages() {
+pub fn release_free_pages() {
     // 4096 means all arenas.
     let (name, none) = (c"arena.4096.purge", ptr::null_mut());
     // SAFETY: the command has neither input nor output. A failure leaves the pages.
@@ -231,7 +249,7 @@ pub(crate) fn release_free_pages() {
 
 /// jemalloc returns freed memory to the system and keeps its arenas separate. With many threads, glibc's allocator does
 /// both poorly.
-pub(crate) struct Allocator;
+pub struct Allocator;
 
 // SAFETY: every call goes to jemalloc, directly or through `Sampling`. That also frees blocks that were allocated
 // before sampling began.

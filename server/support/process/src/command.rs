@@ -1,29 +1,42 @@
-//! How a command that stands for one of etcd's tools ends: with that tool's exit code, and its form of an error.
+//! How a command runs and ends: its runtime, its signals, and the exit codes and errors of etcd's tools.
 
 use std::{fmt, process::ExitCode};
 
 use anyhow::Context;
+use tokio::signal::unix::{SignalKind, signal};
 
-use crate::{FAILED, failure};
+use crate::format_error;
 
-/// Exit codes of etcd's tools.
-pub(crate) const BAD_CONNECTION: u8 = 2;
-pub(crate) const BAD_FEATURE: u8 = 4;
-pub(crate) const INTERRUPTED: u8 = 5;
-pub(crate) const IO_FAILED: u8 = 6;
-pub(crate) const BAD_ARGUMENTS: u8 = 128;
-/// The exit codes of a program that SIGINT or SIGPIPE ended, as shells have them.
-pub(crate) const SIGNALED: u8 = 130;
-pub(crate) const PIPE_CLOSED: u8 = 141;
+/// The exit code of any other failure.
+pub const FAILED: u8 = 1;
+/// The exit code for an invalid command line, as in Go's flag package.
+pub const USAGE: u8 = 2;
+/// etcdctl's exit code when no member can be reached.
+pub const BAD_CONNECTION: u8 = 2;
+/// etcdctl's exit code for a value of a flag that is not supported.
+pub const BAD_FEATURE: u8 = 4;
+/// etcdctl's exit code for a stream that broke off.
+pub const INTERRUPTED: u8 = 5;
+/// etcdctl's exit code for failed input or output.
+pub const IO_FAILED: u8 = 6;
+/// etcdctl's exit code for invalid arguments.
+pub const BAD_ARGUMENTS: u8 = 128;
+/// The exit code of a program that SIGINT ended, as shells have it.
+pub const SIGNALED: u8 = 130;
+/// The same for SIGPIPE.
+pub const PIPE_CLOSED: u8 = 141;
 
 /// Why a command failed, with its exit code.
 #[derive(Debug)]
-pub(crate) struct CommandError {
+pub struct CommandError {
+    /// The exit code.
     pub code: u8,
+    /// The error that is printed.
     pub why: anyhow::Error,
 }
 
 impl CommandError {
+    /// An error with this exit code and message.
     pub fn new(code: u8, why: impl fmt::Display + fmt::Debug + Send + Sync + 'static) -> Self {
         Self {
             code,
@@ -41,25 +54,57 @@ impl<E: Into<anyhow::Error>> From<E> for CommandError {
     }
 }
 
-/// Runs a command, prints its error, and returns its exit code.
-pub(crate) fn run_to_end(command: impl Future<Output = Result<(), CommandError>>) -> ExitCode {
+/// Runs a future on a new runtime, and does not wait for its threads: one may hang in a cancelled call, or in a read of
+/// standard input.
+///
+/// # Errors
+/// That of the future, or the runtime cannot start.
+pub fn block_on<T, E: From<anyhow::Error>>(
+    future: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .context("could not start the runtime");
-    let done = runtime.map_err(CommandError::from).and_then(|runtime| {
-        let done = runtime.block_on(command);
-        // A thread may hang in a cancelled call.
-        runtime.shutdown_background();
-        done
-    });
+        .context("could not start the runtime")?;
+    let result = runtime.block_on(future);
+    runtime.shutdown_background();
+    result
+}
 
+/// Runs a command, prints its error, and returns its exit code.
+pub fn run_to_end(command: impl Future<Output = Result<(), CommandError>>) -> ExitCode {
+    let done = block_on(command);
     let Err(CommandError { code, why }) = done else {
         return ExitCode::SUCCESS;
     };
     // A reader such as `head` closes the pipe when it has enough.
     if code != PIPE_CLOSED {
-        eprintln!("Error: {}", failure::describe(&why));
+        eprintln!("Error: {}", format_error(&why));
     }
     ExitCode::from(code)
+}
+
+/// Runs one of etcd's proxies until an error, and prints that as etcd does. `verbose` enables debug logging.
+pub fn run_service<F>(verbose: bool, serve: impl FnOnce() -> F) -> ExitCode
+where
+    F: Future<Output = anyhow::Result<()>>,
+{
+    if let Err(error) = logging::init_default(verbose) {
+        eprintln!("cairn cannot start: {}", format_error(&error));
+    } else if let Err(error) = block_on(async { serve().await }) {
+        eprintln!("{}", format_error(&error));
+    }
+    ExitCode::from(FAILED)
+}
+
+/// Waits for SIGINT or SIGTERM.
+pub async fn wait_for_signal() -> anyhow::Result<()> {
+    let watch = |kind| signal(kind).context("could not watch for signals");
+    let mut interrupt = watch(SignalKind::interrupt())?;
+    let mut terminate = watch(SignalKind::terminate())?;
+    tokio::select! {
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+    }
+    Ok(())
 }

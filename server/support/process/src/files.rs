@@ -42,7 +42,7 @@ static LIMIT: LazyLock<u64> = LazyLock::new(|| {
 ///
 /// # Errors
 /// The limit is still too low for a server.
-pub(crate) fn raise_limit() -> anyhow::Result<()> {
+pub fn raise_limit() -> anyhow::Result<()> {
     ensure!(
         *LIMIT > TOO_FEW,
         "file descriptor limit of etcd process is too low; please set higher: it is {}, and {RESERVED} \
@@ -53,27 +53,27 @@ pub(crate) fn raise_limit() -> anyhow::Result<()> {
 }
 
 /// The number of file descriptors for connections.
-pub(crate) fn for_connections() -> usize {
+pub fn for_connections() -> usize {
     let free = client_share(*LIMIT);
     usize::try_from(free).unwrap_or(usize::MAX)
 }
 
 /// Maximum number of open engine files under a low limit: half of the reserved descriptors. The engine can have
 /// hundreds of small files while the WAL is long, and a write that cannot open a file is fatal.
-pub(crate) fn for_engine() -> Option<i32> {
+pub fn for_engine() -> Option<i32> {
     let left = (*LIMIT - client_share(*LIMIT)) / 2;
     (*LIMIT < PLENTY).then(|| i32::try_from(left).unwrap_or(i32::MAX))
 }
 
 /// Makes new files and folders accessible by their owner only, whatever the umask was. Call it after unix sockets are
 /// bound: their permissions follow the umask that the server was started with, as in etcd.
-pub(crate) fn keep_private() {
+pub fn keep_private() {
     umask(Mode::RWXG | Mode::RWXO);
 }
 
 /// Warns in etcd's words if other users have access to a folder. The folder is not changed: a pod's `fsGroup` may need
 /// that access.
-pub(crate) fn warn_of_access(folder: &Path) {
+pub fn warn_of_access(folder: &Path) {
     // A missing folder is created private. Other errors are reported when it is opened.
     let Ok(found) = fs::metadata(folder) else {
         return;

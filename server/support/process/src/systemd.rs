@@ -17,7 +17,7 @@ use tracing::{error, info};
 const SOCKET: &str = "NOTIFY_SOCKET";
 
 /// Sends the readiness notification, and logs etcd's messages.
-pub(crate) fn notify_ready() {
+pub fn notify_ready() {
     info!("notifying init daemon");
     match notify(b"READY=1") {
         Ok(()) => info!("successfully notified init daemon"),

@@ -8,17 +8,36 @@ use std::{
     fs,
     io::{self, ErrorKind},
     path::{Path, PathBuf},
+    process::ExitCode,
     sync::Arc,
 };
 
 use anyhow::{Context, ensure};
 use config::Config;
+use datadir::{database, engine_files};
 use engine::{OpenError, RocksEngine};
+use process::{
+    command::{FAILED, USAGE},
+    format_error,
+};
 use serde_json::{Map, Value, json};
 use state::Machine;
 use wal::{LogSummary, OsVfs, Wal};
 
-use crate::{database, engine_files, failure, node};
+/// Exits with 0 if the data is intact, 1 if it is damaged, and 2 if it could not be read.
+pub fn start(config: &Config, json: bool) -> ExitCode {
+    let report = run(config);
+    if json {
+        print!("{}", report.to_json())
+    } else {
+        print!("{}", report.to_text())
+    }
+    match report.verdict() {
+        Verdict::Whole => ExitCode::SUCCESS,
+        Verdict::Damaged => ExitCode::from(FAILED),
+        Verdict::Unchecked => ExitCode::from(USAGE),
+    }
+}
 
 /// The result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -119,7 +138,7 @@ fn verdict_name(verdict: Verdict) -> &'static str {
 
 /// Checks the data directory that `config` names.
 pub(crate) fn run(config: &Config) -> Report {
-    let places = node::DataPaths::of(config);
+    let places = datadir::DataPaths::of(config);
     let mut report = Report {
         parts: Vec::new(),
         notes: Vec::new(),
@@ -135,7 +154,7 @@ pub(crate) fn run(config: &Config) -> Report {
     if left.exists() {
         report.add_etcd_database(&left, places.engines().exists());
     }
-    match node::list_received(&places.snapshot_folder()) {
+    match datadir::received::list_received(&places.snapshot_folder()) {
         Ok(received) => {
             for (_, path) in received {
                 let found = if path.is_dir() {
@@ -170,7 +189,7 @@ impl Report {
         let (verdict, facts, problem) = match found {
             Ok(facts) => (Verdict::Whole, facts, None),
             Err(error) => {
-                let problem = failure::describe(&error);
+                let problem = format_error(&error);
                 (verdict_of(&error), Map::new(), Some(problem))
             }
         };
@@ -187,7 +206,7 @@ impl Report {
     fn add_etcd_database(&mut self, file: &Path, has_engine: bool) {
         let why = match database::inspect_etcd(file) {
             Ok(database::EtcdDatabase::Nothing(why)) => why.to_owned(),
-            Ok(database::EtcdDatabase::Damaged(error)) if has_engine => failure::describe(&error),
+            Ok(database::EtcdDatabase::Damaged(error)) if has_engine => format_error(&error),
             Ok(_) | Err(_) => return self.add("etcd's database", file, check_database(file)),
         };
         self.notes.push(format!(
@@ -266,7 +285,7 @@ fn log_facts(log: &LogSummary) -> Facts {
 }
 
 /// Reads the engine, and compares it with the WAL if that is intact.
-fn check_engine(places: &node::DataPaths, log: Option<LogSummary>) -> anyhow::Result<Facts> {
+fn check_engine(places: &datadir::DataPaths, log: Option<LogSummary>) -> anyhow::Result<Facts> {
     let folder = places.engine();
     let engine = RocksEngine::open_to_read(&folder, &engine::Options::default())?;
     let rows = engine.verify()?;
@@ -304,13 +323,13 @@ fn check_engine(places: &node::DataPaths, log: Option<LogSummary>) -> anyhow::Re
 
 /// Checks that the WAL continues the engine, as a start requires.
 fn check_log_continues(
-    places: &node::DataPaths,
+    places: &datadir::DataPaths,
     log: &LogSummary,
     applied: u64,
 ) -> anyhow::Result<()> {
     let folder = places.engine();
     let owner = engine::owner(&folder)?.unwrap_or_default();
-    let wanted = node::owner(&log.metadata);
+    let wanted = datadir::owner(&log.metadata);
     ensure!(
         owner == wanted,
         "the engine in {} is that of {owner:?}, and the log is that of {wanted:?}",
@@ -318,7 +337,7 @@ fn check_log_continues(
     );
     if applied < log.start.index {
         // The WAL must reach further back, unless the snapshot of its record is waiting to be installed.
-        let received = node::list_received(&places.snapshot_folder())?;
+        let received = datadir::received::list_received(&places.snapshot_folder())?;
         if !received.iter().any(|(index, _)| *index == log.start.index) {
             Wal::verify(&OsVfs::new(), &places.log, applied)?;
         }

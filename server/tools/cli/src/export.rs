@@ -7,36 +7,55 @@ use std::{
     fs::{self, File},
     io::{BufWriter, ErrorKind, Write},
     path::{Path, PathBuf},
+    process::ExitCode,
     sync::Arc,
 };
 
 use anyhow::{Context, bail, ensure};
 use config::Config;
+use datadir::{database, folder_of, write_snap};
+use process::{command::FAILED, files, format_error};
 use state::{Machine, Published};
 use tracing::info;
 use wal::{OsVfs, SnapshotMark, Wal};
-
-use crate::{database, files, node};
 
 /// Size of the write buffer for the database file.
 const BUFFER_BYTES: usize = 1 << 20;
 /// Suffix of the directory while it is incomplete. Only the export uses it.
 const DRAFT: &str = ".cairn-export";
 
+/// Runs `cairn export`, and returns its exit code.
+pub fn start(config: &Config, output: &Path) -> ExitCode {
+    let exported = logging::init(&config.log).and_then(|()| run(config, output));
+    match exported {
+        Ok(()) => {
+            println!(
+                "{} is a data directory that etcd starts on",
+                output.display()
+            );
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("cairn cannot export: {}", format_error(&error));
+            ExitCode::from(FAILED)
+        }
+    }
+}
+
 /// Exports the data directory in `config` to `output`.
 ///
 /// # Errors
 /// The export failed. `output` does not exist then.
-pub(crate) fn run(config: &Config, output: &Path) -> anyhow::Result<()> {
+fn run(config: &Config, output: &Path) -> anyhow::Result<()> {
     files::keep_private();
-    let places = node::DataPaths::of(config);
+    let places = datadir::DataPaths::of(config);
     ensure!(
         !output.exists(),
         "{} is there already; name a directory that is not",
         output.display()
     );
     ensure!(
-        node::has_data(config)? && places.engines().exists(),
+        datadir::has_data(config)? && places.engines().exists(),
         "there is no data of a cairn in {}",
         config.data_dir.display()
     );
@@ -81,16 +100,8 @@ fn draft_of(output: &Path) -> anyhow::Result<PathBuf> {
     Ok(output.with_file_name(draft))
 }
 
-/// The parent folder of a path. For a bare name it is the working directory.
-pub(crate) fn folder_of(path: &Path) -> &Path {
-    let folder = path
-        .parent()
-        .filter(|folder| !folder.as_os_str().is_empty());
-    folder.unwrap_or(Path::new("."))
-}
-
 fn write_data_dir(
-    places: &node::DataPaths,
+    places: &datadir::DataPaths,
     draft: &Path,
     segment_bytes: u64,
 ) -> anyhow::Result<()> {
@@ -102,7 +113,7 @@ fn write_data_dir(
         max_learners: usize::MAX,
         min_lease_ttl: 1,
     };
-    node::complete_state(&engine, options, |index| {
+    datadir::complete_state(&engine, options, |index| {
         let (_, log) = Wal::read(&OsVfs::new(), &places.log, index).ok()?;
         log.term(index)
     })?;
@@ -114,7 +125,7 @@ fn write_data_dir(
     );
     let (wal, snap) = (draft.join("member/wal"), draft.join("member/snap"));
     for folder in [&wal, &snap] {
-        node::make_private(folder)?;
+        datadir::make_private(folder)?;
     }
     copy_log(&places.log, &wal)?;
     failpoint::EXPORT_AFTER_LOG.hit();
@@ -180,15 +191,6 @@ fn write_database(published: &Published<engine::RocksSnapshot>, path: &Path) -> 
     write().with_context(|| format!("could not write {}", path.display()))
 }
 
-/// Writes etcd's `.snap` file, which etcd 3.6 reads its members from.
-pub(crate) fn write_snap(
-    published: &Published<engine::RocksSnapshot>,
-    folder: &Path,
-) -> anyhow::Result<()> {
-    snapshot::write_snap(&state::raft_snapshot(published), folder)
-        .with_context(|| format!("could not write a .snap file into {}", folder.display()))
-}
-
 fn sync_folder(folder: &Path) -> anyhow::Result<()> {
-    node::sync_folder(folder).with_context(|| format!("could not sync {}", folder.display()))
+    datadir::sync_folder(folder).with_context(|| format!("could not sync {}", folder.display()))
 }

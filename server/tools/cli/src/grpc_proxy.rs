@@ -15,6 +15,12 @@ use axum::{
 };
 use budget::Budget;
 use config::{GrpcProxy, KeyPair, ListenTls, Url};
+use listen::{
+    BoundSockets, PingRule, TlsMode,
+    certificates::{SELF_MADE, describe_options, self_signed_pair},
+};
+use metrics::process_metrics;
+use process::{command::run_service, systemd};
 use proxy::{Advertised, Calls, Grpc, GrpcOptions};
 use rustix::system::uname;
 use serde_json::json;
@@ -22,20 +28,11 @@ use tls::{Acceptor, Pair, Tls, Version};
 use tokio::{sync::watch, task::JoinSet};
 use tracing::{info, warn};
 
-use crate::{
-    addresses::leads_to,
-    front::METRICS_TYPE,
-    listen::{self, BoundSockets, PingRule, TlsMode},
-    node::process_metrics,
-    profile, run_command,
-    security::{SELF_MADE, describe_options, self_signed_pair},
-    srv::Records,
-    systemd,
-};
+use crate::{proxy_loop::leads_to, srv::Records};
 
 /// Runs the proxy until a signal stops it.
-pub(crate) fn start(proxy: &GrpcProxy) -> ExitCode {
-    run_command(proxy.debug, || run(proxy))
+pub fn start(proxy: &GrpcProxy) -> ExitCode {
+    run_service(proxy.debug, || run(proxy))
 }
 
 /// Returns only on an error.
@@ -107,7 +104,7 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
     }
     let mut other = pages;
     if proxy.enable_pprof {
-        other = other.merge(profile::router());
+        other = other.merge(listen::pprof::router());
         info!(path = "/debug/pprof", "gRPC proxy enabled pprof");
     }
     let never = SlowThresholds {
@@ -296,7 +293,9 @@ fn pages(grpc: &Grpc, meter: &Arc<Meter>) -> Router {
         let grpc = members.clone();
         async move {
             match grpc.member_metrics(&headers).await {
-                Ok(metrics) => ([(header::CONTENT_TYPE, METRICS_TYPE)], metrics).into_response(),
+                Ok(metrics) => {
+                    ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics).into_response()
+                }
                 Err(error) => {
                     warn!(%error, "could not get metrics from any member");
                     let text = "Internal server error".to_owned();
@@ -310,7 +309,7 @@ fn pages(grpc: &Grpc, meter: &Arc<Meter>) -> Router {
         let mut text = process_metrics();
         itself.write_metrics(&mut text);
         meter.write(&mut text);
-        async move { ([(header::CONTENT_TYPE, METRICS_TYPE)], text).into_response() }
+        async move { ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text.0).into_response() }
     };
     Router::new()
         .route("/health", get(health))

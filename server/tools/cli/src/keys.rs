@@ -7,22 +7,19 @@ mod watch;
 use std::{ffi::OsString, os::unix::ffi::OsStringExt, process::ExitCode, time::Duration};
 
 use bytes::Bytes;
+use client::{MAX_MESSAGE_BYTES, Members, describe_status, is_unanswered};
 use config::{Client, Credentials, DelFlags, GetFlags, KeyCommand, KeyTask, PutFlags};
+use process::command::{self, BAD_ARGUMENTS, BAD_CONNECTION, CommandError, FAILED};
 use proto::etcdserverpb::{RangeRequest, RangeResponse, kv_client::KvClient};
 use tonic::{Request, Response, Status, transport::Channel};
 
 use self::output::{Format, Printer, quote};
-use crate::{
-    FAILED,
-    backup::{MAX_MESSAGE_BYTES, Members, describe_error, is_unanswered},
-    command::{self, BAD_ARGUMENTS, BAD_CONNECTION, CommandError},
-};
 
 /// The time that a user has to interrupt the delete of a range, whose end may have been meant as a second key.
 const RANGE_DELETE_PAUSE: Duration = Duration::from_secs(2);
 
 /// Runs one of the commands.
-pub(crate) fn start(command: &KeyCommand) -> ExitCode {
+pub fn start(command: &KeyCommand) -> ExitCode {
     command::run_to_end(async {
         let client = &command.client;
         let printer = Printer::new(&command.write_out, command.hex)?;
@@ -162,7 +159,7 @@ async fn send<R: Clone, T>(
 
     answer.await.map_err(|status| {
         if is_unanswered(&status) {
-            CommandError::new(FAILED, describe_error(member, &status) + if_unanswered)
+            CommandError::new(FAILED, describe_status(member, &status) + if_unanswered)
         } else {
             refusal(&status)
         }

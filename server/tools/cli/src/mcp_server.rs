@@ -4,45 +4,28 @@ use std::{net::SocketAddr, process::ExitCode, sync::Arc};
 
 use anyhow::Context;
 use api::CommonName;
+use client::Members;
 use config::{Credentials, Mcp, McpHttp};
+use listen::{BoundSockets, TlsMode};
 use mcp::{HttpOptions, Login, OAuth, Required, Server, Store};
 use oidc::Verifier;
+use process::{
+    command::{self, wait_for_signal},
+    format_error, systemd,
+};
 use tls::{Acceptor, Pair, Tls};
 use tokio::sync::watch;
 use tracing::{error, info};
-
-use crate::{
-    FAILED,
-    backup::Members,
-    failure,
-    listen::{self, BoundSockets, TlsMode},
-    logging,
-    snapshot::wait_for_signal,
-    systemd,
-};
 
 /// Maximum number of requests on one HTTP/2 connection.
 const MAX_STREAMS: u32 = 1024;
 
 /// Runs the server until a signal, or until standard input ends. Logs and errors go to standard error.
-pub(crate) fn start(settings: &Mcp) -> ExitCode {
-    let ended = logging::init_default(false).and_then(|()| {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .enable_all()
-            .build()
-            .context("could not start the runtime")?;
-        let ended = runtime.block_on(run(settings));
-        // A thread may be blocked in a read of standard input.
-        runtime.shutdown_background();
-        ended
-    });
-    match ended {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("Error: {}", failure::describe(&error));
-            ExitCode::from(FAILED)
-        }
-    }
+pub fn start(settings: &Mcp) -> ExitCode {
+    command::run_to_end(async {
+        logging::init_default(false)?;
+        Ok(run(settings).await?)
+    })
 }
 
 async fn run(settings: &Mcp) -> anyhow::Result<()> {
@@ -61,7 +44,7 @@ async fn run(settings: &Mcp) -> anyhow::Result<()> {
     });
     let signalled = async {
         if let Err(error) = wait_for_signal().await {
-            error!(error = failure::describe(&error), "stopping the MCP server");
+            error!(error = format_error(&error), "stopping the MCP server");
         }
     };
     info!(endpoints = ?client.endpoints, prefix = settings.prefix, "starting an MCP server");

@@ -7,17 +7,11 @@ mod status;
 
 use std::{path::Path, process::ExitCode};
 
-use anyhow::Context;
 use config::{Snapshot, SnapshotTask};
-use tokio::{
-    select,
-    signal::unix::{SignalKind, signal},
-};
-
-use crate::command::{self, BAD_ARGUMENTS, CommandError};
+use process::command::{self, BAD_ARGUMENTS, CommandError};
 
 /// Runs a `cairn snapshot` command.
-pub(crate) fn start(snapshot: Snapshot) -> ExitCode {
+pub fn start(snapshot: Snapshot) -> ExitCode {
     command::run_to_end(run(snapshot))
 }
 
@@ -53,18 +47,6 @@ fn verify(file: &Path) -> Result<(), CommandError> {
             "It has no SHA-256, so a changed value is not noticed: it is a copy of a database, and not of \
              'snapshot save'"
         );
-    }
-    Ok(())
-}
-
-/// Waits for SIGINT or SIGTERM.
-pub(crate) async fn wait_for_signal() -> anyhow::Result<()> {
-    let watch = |kind| signal(kind).context("could not watch for signals");
-    let mut interrupt = watch(SignalKind::interrupt())?;
-    let mut terminate = watch(SignalKind::terminate())?;
-    select! {
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
     }
     Ok(())
 }

@@ -11,11 +11,13 @@ use address::{resolve, split_host_port};
 use anyhow::Context;
 use config::{TcpGateway, Url};
 use discovery::Clients;
+use process::{
+    command::{FAILED, run_service},
+    files, systemd,
+};
 use proxy::{Endpoint, Options, Tcp};
 
-use crate::{
-    FAILED, addresses::leads_to, files, listen, logging, run_command, srv::Records, systemd,
-};
+use crate::{proxy_loop::leads_to, srv::Records};
 
 /// Maximum number of concurrent clients.
 const MAX_CONNECTIONS: usize = 20_000;
@@ -25,8 +27,8 @@ const MAX_UNANSWERED: usize = 256;
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the gateway until a signal stops it.
-pub(crate) fn start(gateway: &TcpGateway) -> ExitCode {
-    run_command(false, || {
+pub fn start(gateway: &TcpGateway) -> ExitCode {
+    run_service(false, || {
         logging::log_arguments();
         run(gateway)
     })

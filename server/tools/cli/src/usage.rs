@@ -8,14 +8,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::Context;
 use bytesize::ByteSize;
+use client::Members;
 use config::Client;
 use futures::future::join_all;
+use process::{
+    command::{self, FAILED},
+    format_error,
+};
 use proto::cairnpb::{Account, UsageResponse};
 use serde_json::{Value, json};
-
-use crate::{FAILED, backup::Members, failure};
 
 /// Rates are measured over this time.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -34,25 +36,19 @@ const COLUMNS: [(&str, &str, &str); 10] = [
 ];
 
 /// Prints the usage of each endpoint. Exits with 1 if one of them fails.
-pub(crate) fn start(client: &Client, json: bool) -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let measured = runtime
-        .context("could not start the runtime")
-        .and_then(|runtime| {
-            runtime.block_on(async {
-                let members = Members::new(client)?;
-                let endpoints = client.endpoints.iter();
-                Ok(join_all(endpoints.map(|endpoint| measure(&members, endpoint))).await)
-            })
-        });
+pub fn start(client: &Client, json: bool) -> ExitCode {
+    let measured = command::block_on(async {
+        let members = Members::new(client)?;
+        let endpoints = client.endpoints.iter();
+        Ok(join_all(endpoints.map(|endpoint| measure(&members, endpoint))).await)
+    });
+
     let (mut reports, mut code) = (Vec::new(), ExitCode::SUCCESS);
     for report in measured.unwrap_or_else(|error| vec![Err(error)]) {
         match report {
             Ok(report) => reports.push(report),
             Err(error) => {
-                eprintln!("Error: {}", failure::describe(&error));
+                eprintln!("Error: {}", format_error(&error));
                 code = ExitCode::from(FAILED);
             }
         }

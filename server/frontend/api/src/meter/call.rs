@@ -78,7 +78,7 @@ impl Drop for MeteredCall {
     fn drop(&mut self) {
         self.meter.methods[self.method].handled[self.code()].fetch_add(1, Relaxed);
         if let (Some(began), Some(handling)) = (self.began, &self.meter.handling) {
-            handling[self.method].observe(began.elapsed());
+            handling[self.method].observe_seconds(began.elapsed());
         }
     }
 }
@@ -95,14 +95,14 @@ mod tests {
         drop(MeteredCall::begin(meter.clone(), watch, None, None));
         drop(MeteredCall::begin(meter.clone(), watch, None, Some(now)));
         MeteredCall::begin(meter.clone(), watch, None, Some(now)).set_code(0);
-        let mut text = String::new();
+        let mut text = metrics::Text::default();
         meter.write(&mut text);
         for code in ["OK", "Canceled", "DeadlineExceeded"] {
             let line = format!(
                 "grpc_server_handled_total{{grpc_code=\"{code}\",grpc_method=\"Watch\",\
                  grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"}} 1"
             );
-            assert!(text.contains(&line), "{code}");
+            assert!(text.0.contains(&line), "{code}");
         }
     }
 }

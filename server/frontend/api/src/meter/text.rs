@@ -1,9 +1,8 @@
 //! Writes the counters in Prometheus' text format.
 
-use std::{
-    fmt::Write,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use metrics::Text;
 
 use super::{LatencyHistogram, Meter, Method};
 use crate::methods::{CODES, METHODS};
@@ -13,177 +12,178 @@ use crate::methods::{CODES, METHODS};
 const UNKNOWN_UNTIL_USED: [&str; 2] = ["cairnpb", "v3"];
 
 /// Whether a service's series is exported.
-fn is_shown(service: &str, value: u64) -> bool {
-    value > 0 || !UNKNOWN_UNTIL_USED.iter().any(|of| service.starts_with(of))
+fn is_shown(service: &str, value: f64) -> bool {
+    value > 0.0
+        || !UNKNOWN_UNTIL_USED
+            .iter()
+            .any(|prefix| service.starts_with(prefix))
+}
+
+fn load(counter: &AtomicU64) -> f64 {
+    counter.load(Relaxed) as f64
+}
+
+/// The service and the labels of each method, in the order of [`METHODS`].
+fn method_labels() -> impl Iterator<Item = (&'static str, String)> {
+    METHODS.iter().map(|(service, method, kind)| {
+        let labels =
+            format!(r#"grpc_method="{method}",grpc_service="{service}",grpc_type="{kind}""#);
+        (*service, labels)
+    })
 }
 
 impl Meter {
     /// Writes all metrics in Prometheus' text format.
-    pub fn write(&self, text: &mut String) {
+    pub fn write(&self, text: &mut Text) {
         self.write_methods(text);
+        self.write_codes(text);
         if let Some(handling) = &self.handling {
-            self.write_handling(handling, text);
+            write_latencies(handling, text);
         }
-        let mut metric = |name: &str, help: &str, value: &AtomicU64| {
-            let value = value.load(Relaxed);
-            let _ = writeln!(
-                text,
-                "# HELP {name} {help}\n# TYPE {name} counter\n{name} {value}"
-            );
-        };
-        metric(
+
+        text.counter(
             "etcd_network_client_grpc_received_bytes_total",
             "The total number of bytes received from grpc clients.",
-            &self.received_bytes,
+            load(&self.received_bytes),
         );
-        metric(
+        text.counter(
             "etcd_network_client_grpc_sent_bytes_total",
             "The total number of bytes sent to grpc clients.",
-            &self.sent_bytes,
+            load(&self.sent_bytes),
         );
-        metric(
+        text.counter(
             "etcd_server_health_success",
             "The total number of successful health checks",
-            &self.healthy,
+            load(&self.healthy),
         );
-        metric(
+        text.counter(
             "etcd_server_health_failures",
             "The total number of failed health checks",
-            &self.unhealthy,
+            load(&self.unhealthy),
         );
+
         self.write_clients(text);
         self.write_checks(text);
         self.write_stream_failures(text);
     }
 
-    fn write_stream_failures(&self, text: &mut String) {
+    fn write_stream_failures(&self, text: &mut Text) {
         let failures = [
-            ("lease-keepalive", &self.keep_alive_failures),
-            ("watch", &self.watch_failures),
+            ("lease-keepalive", load(&self.keep_alive_failures)),
+            ("watch", load(&self.watch_failures)),
         ];
-        let failures = failures.map(|(stream, count)| (stream, count.load(Relaxed)));
-        if failures.iter().all(|(_, count)| *count == 0) {
+        if failures.iter().all(|(_, count)| *count == 0.0) {
             return;
         }
+
         let name = "etcd_network_server_stream_failures_total";
         let help = "The total number of stream failures from the local server.";
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter");
-        for (stream, count) in failures.iter().filter(|(_, count)| *count > 0) {
-            let _ = writeln!(text, "{name}{{API=\"{stream}\",Type=\"receive\"}} {count}");
+        text.family(name, "counter", help);
+        for (stream, count) in failures.into_iter().filter(|(_, count)| *count > 0.0) {
+            text.value(name, &format!(r#"API="{stream}",Type="receive""#), count);
         }
     }
 
-    fn write_handling(&self, handling: &[LatencyHistogram], text: &mut String) {
-        let name = "grpc_server_handling_seconds";
-        let help = "Histogram of response latency (seconds) of gRPC that had been \
-                    application-level handled by the server.";
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} histogram");
-        for ((service, method, kind), times) in METHODS.iter().zip(handling) {
-            if is_shown(service, times.count()) {
-                let labels = format!(
-                    "grpc_method=\"{method}\",grpc_service=\"{service}\",grpc_type=\"{kind}\""
-                );
-                times.write(name, &labels, text);
-            }
-        }
-    }
-
-    fn write_methods(&self, text: &mut String) {
-        let mut family = |name: &str, help: &str, of: &dyn Fn(&Method) -> &AtomicU64| {
-            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter");
-            for ((service, method, kind), counters) in METHODS.iter().zip(&self.methods) {
-                let value = of(counters).load(Relaxed);
-                if !is_shown(service, value) {
-                    continue;
+    fn write_methods(&self, text: &mut Text) {
+        let mut write_family = |name: &str, help: &str, counter: fn(&Method) -> &AtomicU64| {
+            text.family(name, "counter", help);
+            for ((service, labels), method) in method_labels().zip(&self.methods) {
+                let value = load(counter(method));
+                if is_shown(service, value) {
+                    text.value(name, &labels, value);
                 }
-                let _ = writeln!(
-                    text,
-                    "{name}{{grpc_method=\"{method}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"}} \
-                     {value}"
-                );
             }
         };
-        family(
+
+        write_family(
             "grpc_server_started_total",
             "Total number of RPCs started on the server.",
-            &|method| &method.started,
+            |method| &method.started,
         );
-        family(
+        write_family(
             "grpc_server_msg_received_total",
             "Total number of RPC stream messages received on the server.",
-            &|method| &method.received,
+            |method| &method.received,
         );
-        family(
+        write_family(
             "grpc_server_msg_sent_total",
             "Total number of gRPC stream messages sent by the server.",
-            &|method| &method.sent,
+            |method| &method.sent,
         );
+    }
+
+    fn write_codes(&self, text: &mut Text) {
         let name = "grpc_server_handled_total";
         let help =
             "Total number of RPCs completed on the server, regardless of success or failure.";
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter");
-        for ((service, method, kind), counters) in METHODS.iter().zip(&self.methods) {
-            for (code, handled) in CODES.iter().zip(&counters.handled) {
-                let value = handled.load(Relaxed);
-                if !is_shown(service, value) {
-                    continue;
+        text.family(name, "counter", help);
+        for ((service, labels), method) in method_labels().zip(&self.methods) {
+            for (code, handled) in CODES.iter().zip(&method.handled) {
+                let value = load(handled);
+                if is_shown(service, value) {
+                    text.value(name, &format!(r#"grpc_code="{code}",{labels}"#), value);
                 }
-                let _ = writeln!(
-                    text,
-                    "{name}{{grpc_code=\"{code}\",grpc_method=\"{method}\",grpc_service=\"{service}\",\
-                     grpc_type=\"{kind}\"}} {value}"
-                );
             }
         }
     }
 
-    fn write_clients(&self, text: &mut String) {
+    fn write_clients(&self, text: &mut Text) {
         let clients = self.clients.read();
         if clients.is_empty() {
             return;
         }
+
         let name = "etcd_server_client_requests_total";
         let help = "The total number of client requests per client version.";
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter");
+        text.family(name, "counter", help);
         for client in clients.iter() {
             let kind = if client.stream { "stream" } else { "unary" };
             let version = client.version.replace(['"', '\\'], "_");
-            let value = client.calls.load(Relaxed);
-            let _ = writeln!(
-                text,
-                "{name}{{client_api_version=\"{version}\",type=\"{kind}\"}} {value}"
-            );
+            let labels = format!(r#"client_api_version="{version}",type="{kind}""#);
+            text.value(name, &labels, load(&client.calls));
         }
     }
 
-    fn write_checks(&self, text: &mut String) {
+    fn write_checks(&self, text: &mut Text) {
         let checks = self.checks.read();
         if checks.is_empty() {
             return;
         }
+
         let name = "etcd_server_healthcheck";
-        let help = "The result of each kind of healthcheck.";
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
+        text.family(name, "gauge", "The result of each kind of healthcheck.");
         for ((probe, check), checked) in checks.iter() {
-            let value = checked.last.load(Relaxed);
-            let _ = writeln!(text, "{name}{{name=\"{check}\",type=\"{probe}\"}} {value}");
+            let labels = format!(r#"name="{check}",type="{probe}""#);
+            text.value(name, &labels, load(&checked.last));
         }
+
         let name = "etcd_server_healthchecks_total";
-        let help = "The total number of each kind of healthcheck.";
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter");
+        text.family(
+            name,
+            "counter",
+            "The total number of each kind of healthcheck.",
+        );
         for ((probe, check), checked) in checks.iter() {
-            for (status, count) in [
-                ("success", &checked.successes),
-                ("error", &checked.failures),
-            ] {
-                let value = count.load(Relaxed);
-                if value > 0 {
-                    let _ = writeln!(
-                        text,
-                        "{name}{{name=\"{check}\",status=\"{status}\",type=\"{probe}\"}} {value}"
-                    );
-                }
+            let counts = [
+                ("success", load(&checked.successes)),
+                ("error", load(&checked.failures)),
+            ];
+            for (status, count) in counts.into_iter().filter(|(_, count)| *count > 0.0) {
+                let labels = format!(r#"name="{check}",status="{status}",type="{probe}""#);
+                text.value(name, &labels, count);
             }
+        }
+    }
+}
+
+fn write_latencies(histograms: &[LatencyHistogram], text: &mut Text) {
+    let name = "grpc_server_handling_seconds";
+    let help = "Histogram of response latency (seconds) of gRPC that had been \
+                application-level handled by the server.";
+    text.family(name, "histogram", help);
+    for ((service, labels), histogram) in method_labels().zip(histograms) {
+        if is_shown(service, histogram.count() as f64) {
+            text.histogram_values(name, &labels, histogram);
         }
     }
 }

@@ -22,7 +22,7 @@ const NOT_IN: &[&str] = &["libc", "libgcc", "pthread", "vdso"];
 ///
 /// # Errors
 /// Another profile is in progress.
-pub(super) async fn take(seconds: Option<&str>) -> anyhow::Result<Vec<u8>> {
+pub async fn take(seconds: Option<&str>) -> anyhow::Result<Vec<u8>> {
     let seconds = seconds.and_then(|seconds| seconds.parse().ok());
     let seconds = seconds.unwrap_or(DEFAULT_SECONDS).clamp(1, MAX_SECONDS);
     let length = Duration::from_secs(seconds);

@@ -7,6 +7,7 @@ use std::{
 };
 
 use flate2::{Compression, write::GzEncoder};
+use messages::{Function, Label, Line, Location, Profile, Sample, ValueType};
 use pprof::Symbol;
 use prost::Message;
 
@@ -93,8 +94,6 @@ mod messages {
         pub filename: i64,
     }
 }
-
-use messages::{Function, Label, Line, Location, Profile, Sample, ValueType};
 
 /// The type and the unit of a value.
 pub(super) type Unit = (&'static str, &'static str);

@@ -4,17 +4,15 @@ use std::{collections::HashMap, ptr, time::SystemTime};
 
 use pprof::Symbol;
 
-use super::{
-    allocator::{RATE, Sum, samples},
-    format::{Builder, Unit},
-};
+use super::format::{Builder, Unit};
+use crate::allocator::{RATE, Sum, samples};
 
 /// Allocation functions. They are hidden, so that a profile shows their callers.
 const ALLOCATORS: &str = ".*__rust_(alloc|alloc_zeroed|realloc)|<?alloc::(alloc|raw_vec)::.*";
 
 /// The default view of a profile. The samples are the same.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Kind {
+pub enum Kind {
     /// What is in use.
     InUse,
     /// All that was allocated since the start.
@@ -42,7 +40,7 @@ impl Kind {
 ///
 /// # Errors
 /// None in practice.
-pub(super) async fn take(kind: Kind) -> anyhow::Result<Vec<u8>> {
+pub async fn take(kind: Kind) -> anyhow::Result<Vec<u8>> {
     tokio::task::spawn_blocking(move || encode_profile(kind)).await?
 }
 

@@ -6,6 +6,7 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use process::command::{BAD_FEATURE, CommandError, IO_FAILED, PIPE_CLOSED};
 use prost::Message;
 use proto::{
     etcdserverpb::{
@@ -13,8 +14,6 @@ use proto::{
     },
     mvccpb::{Event, KeyValue, event::EventType},
 };
-
-use crate::command::{BAD_FEATURE, CommandError, IO_FAILED, PIPE_CLOSED};
 
 /// A value of `--write-out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,9 @@
 use std::io::{self, Read};
 
 use bytes::Bytes;
+use client::MAX_MESSAGE_BYTES;
 use config::{DelFlags, GetFlags, PutFlags, WatchFlags};
+use process::command::{BAD_ARGUMENTS, BAD_FEATURE, CommandError, IO_FAILED};
 use proto::{
     etcdserverpb::{
         DeleteRangeRequest, PutRequest, RangeRequest, WatchCreateRequest,
@@ -13,10 +15,6 @@ use proto::{
 };
 
 use super::output::quote;
-use crate::{
-    backup::MAX_MESSAGE_BYTES,
-    command::{BAD_ARGUMENTS, BAD_FEATURE, CommandError, IO_FAILED},
-};
 
 /// As a key it is the first one. As the end of a range it means that there is no end.
 const ZERO: Bytes = Bytes::from_static(&[0]);

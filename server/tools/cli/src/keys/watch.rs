@@ -4,8 +4,13 @@ use std::{ffi::OsString, process::Command, time::Duration};
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
+use client::{MAX_MESSAGE_BYTES, Member, Members, describe_status, is_unanswered};
 use config::{Client, WatchFlags};
 use futures::{StreamExt, stream};
+use process::{
+    command::{CommandError, INTERRUPTED},
+    format_error,
+};
 use proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
     watch_request::RequestUnion,
@@ -16,11 +21,6 @@ use super::{
     as_typed, connect,
     output::{Printer, event_type, quote},
     refusal, requests,
-};
-use crate::{
-    backup::{MAX_MESSAGE_BYTES, Member, Members, describe_error, is_unanswered},
-    command::{CommandError, INTERRUPTED},
-    failure,
 };
 
 /// The pause before a watch is created again.
@@ -62,10 +62,10 @@ pub(super) async fn run(
     let mut last_warning = String::new();
     loop {
         let warning = match members.reach(client.command_timeout).await {
-            Err(error) => failure::describe(&error),
+            Err(error) => format_error(&error),
             Ok(member) => match watcher.follow(&members, member).await {
                 End::Fatal(error) => return Err(error),
-                End::Failed(status) if is_temporary(&status) => describe_error(member, &status),
+                End::Failed(status) if is_temporary(&status) => describe_status(member, &status),
                 End::Failed(status) => return Err(refusal(&status)),
             },
         };

@@ -10,15 +10,10 @@ use std::{
 
 use anyhow::{anyhow, ensure};
 use config::{Config, SnapshotRestore};
+use process::command::{BAD_ARGUMENTS, CommandError, SIGNALED, wait_for_signal};
 use snapshot::{Founding, FoundingMember, Revisions, Rows, Snapshot, Target};
 use state::{BucketSink, CopyError};
 use tokio::{select, task::spawn_blocking};
-
-use super::wait_for_signal;
-use crate::{
-    command::{BAD_ARGUMENTS, CommandError, SIGNALED},
-    discover,
-};
 
 /// Creates the data directory of a member from `file`.
 pub(super) async fn restore(file: &Path, wanted: SnapshotRestore) -> Result<(), CommandError> {
@@ -87,8 +82,8 @@ async fn initial_members(member: &Config) -> anyhow::Result<Founding> {
     let own = member.listed().map_err(with_advice)?;
     if let Err(error) = member.check_founding() {
         // As in etcd, URLs that resolve to the same address are equal.
-        let listed = discover::resolve_urls(own.iter()).await;
-        let advertised = discover::resolve_urls(member.advertise_peer.iter()).await;
+        let listed = discovery::resolve_urls(own.iter()).await;
+        let advertised = discovery::resolve_urls(member.advertise_peer.iter()).await;
         ensure!(listed.is_some() && listed == advertised, with_advice(error));
     }
     let members = member.initial_cluster.iter();

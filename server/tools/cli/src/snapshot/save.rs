@@ -10,16 +10,11 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
+use client::{Members, receive};
 use config::Client;
+use datadir::{folder_of, free_bytes, sync_folder};
+use process::command::{CommandError, INTERRUPTED, SIGNALED, wait_for_signal};
 use tokio::{select, time::timeout};
-
-use super::wait_for_signal;
-use crate::{
-    backup::{Members, receive},
-    command::{CommandError, INTERRUPTED, SIGNALED},
-    export::folder_of,
-    node::{free_bytes, sync_folder},
-};
 
 /// Suffix of an incomplete file.
 const PART: &str = ".part";

@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
+use process::command::{BAD_FEATURE, CommandError};
 use serde_json::json;
 use snapshot::{Snapshot, Status};
-
-use crate::command::{BAD_FEATURE, CommandError};
 
 /// Prints what is in `file`.
 pub(super) fn print(file: &Path, write_out: &str) -> Result<(), CommandError> {

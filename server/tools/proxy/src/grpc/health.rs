@@ -1,6 +1,6 @@
 //! Health checks and metrics of the proxy and its members.
 
-use std::{fmt::Write, time::Duration};
+use std::time::Duration;
 
 use http::HeaderMap;
 use http_body_util::{BodyExt, Limited};
@@ -85,7 +85,7 @@ impl Grpc {
     }
 
     /// Writes the proxy's own metrics in Prometheus' text form, under etcd's names.
-    pub fn write_metrics(&self, text: &mut String) {
+    pub fn write_metrics(&self, text: &mut metrics::Text) {
         let cache = self.0.cache.counts();
         let Shared { watchers, events } = self.0.feeds.coalescing_stats();
         for (name, kind, help, value) in [
@@ -121,10 +121,8 @@ impl Grpc {
             ),
         ] {
             let name = format!("etcd_grpc_proxy_{name}");
-            let _ = writeln!(
-                text,
-                "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}"
-            );
+            text.family(&name, kind, help);
+            text.value(&name, "", value as f64);
         }
     }
 }

@@ -1,23 +1,18 @@
 //! JWT auth tokens. A token carries its user and auth revision, so members need not store it. The signed bytes are
 //! identical to etcd's, and each server accepts the other's tokens.
 
-use std::{path::Path, sync::Arc, time::Duration, time::UNIX_EPOCH};
+use std::{
+    path::Path,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use anyhow::{Context, bail, ensure};
 use arc_swap::ArcSwap;
-use aws_lc_rs::{
-    hmac,
-    rand::SystemRandom,
-    signature::{
-        self, ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED,
-        ECDSA_P384_SHA384_FIXED_SIGNING, ECDSA_P521_SHA512_FIXED, ECDSA_P521_SHA512_FIXED_SIGNING,
-        ED25519, EcdsaKeyPair, EcdsaSigningAlgorithm, Ed25519KeyPair, ParsedPublicKey, RsaEncoding,
-        RsaKeyPair, VerificationAlgorithm,
-    },
-};
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use jwt::{Algorithm, KeyType, PublicKey, SigningKey, Token, VerifyingKey};
 use parking_lot::Mutex;
-use serde_json::{Map, Value};
+use process::format_error;
+use serde_json::Value;
 use sha2::{Digest, Sha256};
 use state::AuthInfo;
 use tracing::{info, warn};
@@ -26,52 +21,24 @@ use x509_cert::{
     der::{Decode, Encode},
 };
 
-use crate::failure;
-
 /// How often the key files are checked for changes.
 const POLL: Duration = Duration::from_secs(1);
 /// Maximum size of a key file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
-/// The shortest RSA key that is secure.
-const MIN_RSA_BYTES: usize = 2048 / 8;
 
 /// Signs and verifies tokens, and reloads the key files.
 pub(crate) struct Signer {
     options: config::Jwt,
-    method: Method,
+    algorithm: Algorithm,
     keys: ArcSwap<Keys>,
     /// The digest of the files at the last check, whether or not they were usable.
     seen: Mutex<[u8; 32]>,
 }
 
-/// An algorithm of RFC 7518.
-#[derive(Clone, Copy)]
-enum Method {
-    Secret(hmac::Algorithm),
-    Rsa {
-        check: &'static dyn VerificationAlgorithm,
-        sign: &'static dyn RsaEncoding,
-    },
-    Ec {
-        check: &'static dyn VerificationAlgorithm,
-        sign: &'static EcdsaSigningAlgorithm,
-    },
-    Ed,
-}
-
-enum Keys {
-    Secret(Box<hmac::Key>),
-    Pair {
-        check: ParsedPublicKey,
-        /// Without it, the server only verifies tokens from an external issuer.
-        sign: Option<Private>,
-    },
-}
-
-enum Private {
-    Rsa(RsaKeyPair, &'static dyn RsaEncoding),
-    Ec(EcdsaKeyPair),
-    Ed(Ed25519KeyPair),
+struct Keys {
+    verifying: VerifyingKey,
+    /// Without it, the server only verifies tokens from an external issuer.
+    signing: Option<SigningKey>,
 }
 
 /// The contents of the key files.
@@ -86,13 +53,13 @@ impl Signer {
     /// # Errors
     /// A file is unreadable or has no key for the method, or the two keys do not match.
     pub fn load(options: &config::Jwt) -> anyhow::Result<Self> {
-        let method = Method::from_name(&options.method)
+        let algorithm = Algorithm::from_name(&options.method)
             .with_context(|| format!("there is no sign-method {}", options.method))?;
         let files = Files::read(options)?;
-        let keys = method.keys(&files)?;
+        let keys = Keys::parse(algorithm, &files)?;
         Ok(Self {
             options: options.clone(),
-            method,
+            algorithm,
             keys: ArcSwap::from_pointee(keys),
             seen: Mutex::new(files.digest()),
         })
@@ -112,7 +79,7 @@ impl Signer {
     fn refresh(&self) {
         let refused = |error: &anyhow::Error| {
             warn!(
-                error = failure::describe(error),
+                error = format_error(error),
                 "could not use the new JWT keys; the old ones stay in use"
             );
         };
@@ -130,7 +97,7 @@ impl Signer {
         if std::mem::replace(&mut *self.seen.lock(), found) == found {
             return;
         }
-        match self.method.keys(&files) {
+        match Keys::parse(self.algorithm, &files) {
             Ok(keys) => {
                 self.keys.store(Arc::new(keys));
                 info!(method = self.options.method, "reloaded the JWT keys");
@@ -142,17 +109,16 @@ impl Signer {
     /// Issues a token for a user at an auth revision. `now` is the time since the epoch. Returns `None` without a
     /// private key.
     pub fn sign(&self, user: &str, revision: u64, now: Duration) -> Option<String> {
-        let header = format!(r#"{{"alg":"{}","typ":"JWT"}}"#, self.options.method);
         let claims = serde_json::json!({
             "exp": now.saturating_add(self.options.ttl).as_secs(),
             "revision": revision,
             "username": user,
         });
-        let [header, claims] =
-            [header, claims.to_string()].map(|part| URL_SAFE_NO_PAD.encode(part));
-        let signed = format!("{header}.{claims}");
-        let signature = self.keys.load().sign(signed.as_bytes())?;
-        Some(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
+        let token = self.keys.load().signing.as_ref()?.sign(claims.to_string());
+        if token.is_none() {
+            warn!("could not sign a token");
+        }
+        token
     }
 
     /// The user of a token. `None` if the token is invalid or expired.
@@ -168,26 +134,18 @@ impl Signer {
     }
 
     fn read(&self, token: &str, now: Duration) -> anyhow::Result<AuthInfo> {
-        let (signed, signature) = token.rsplit_once('.').context("it has no signature")?;
-        let (header, claims) = signed.split_once('.').context("it has two parts")?;
-        ensure!(!claims.contains('.'), "it has more than three parts");
-        let object = |part: &str| -> anyhow::Result<Map<String, Value>> {
-            Ok(serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part)?)?)
-        };
+        let token = Token::parse(token)?;
         // The flag decides the method, never the token.
-        let method = object(header)?;
-        let method = method.get("alg").and_then(Value::as_str);
         ensure!(
-            method == Some(self.options.method.as_str()),
+            token.header["alg"] == self.options.method,
             "it is signed by another method"
         );
-        let signature = URL_SAFE_NO_PAD.decode(signature)?;
-        let keys = self.keys.load();
         ensure!(
-            keys.is_signature(signed.as_bytes(), &signature),
+            self.keys.load().verifying.has_signed(&token),
             "its signature does not match the key"
         );
-        let claims = object(claims)?;
+
+        let claims = token.claims;
         let now = now.as_secs_f64();
         if let Some(end) = time_claim(&claims, "exp")? {
             ensure!(now < end, "it has expired");
@@ -205,7 +163,7 @@ impl Signer {
 }
 
 /// A time claim, in whole seconds since the epoch. Zero means unset, as in etcd's library.
-fn time_claim(claims: &Map<String, Value>, name: &str) -> anyhow::Result<Option<f64>> {
+fn time_claim(claims: &Value, name: &str) -> anyhow::Result<Option<f64>> {
     let Some(value) = claims.get(name) else {
         return Ok(None);
     };
@@ -214,99 +172,42 @@ fn time_claim(claims: &Map<String, Value>, name: &str) -> anyhow::Result<Option<
     Ok((seconds != 0.0).then(|| seconds.trunc()))
 }
 
-impl Method {
-    fn from_name(name: &str) -> Option<Self> {
-        use signature as s;
-        let rsa = |check, sign| Self::Rsa { check, sign };
-        Some(match name {
-            "HS256" => Self::Secret(hmac::HMAC_SHA256),
-            "HS384" => Self::Secret(hmac::HMAC_SHA384),
-            "HS512" => Self::Secret(hmac::HMAC_SHA512),
-            "RS256" => rsa(&s::RSA_PKCS1_2048_8192_SHA256, &s::RSA_PKCS1_SHA256),
-            "RS384" => rsa(&s::RSA_PKCS1_2048_8192_SHA384, &s::RSA_PKCS1_SHA384),
-            "RS512" => rsa(&s::RSA_PKCS1_2048_8192_SHA512, &s::RSA_PKCS1_SHA512),
-            "PS256" => rsa(&s::RSA_PSS_2048_8192_SHA256, &s::RSA_PSS_SHA256),
-            "PS384" => rsa(&s::RSA_PSS_2048_8192_SHA384, &s::RSA_PSS_SHA384),
-            "PS512" => rsa(&s::RSA_PSS_2048_8192_SHA512, &s::RSA_PSS_SHA512),
-            "ES256" => Self::Ec {
-                check: &ECDSA_P256_SHA256_FIXED,
-                sign: &ECDSA_P256_SHA256_FIXED_SIGNING,
-            },
-            "ES384" => Self::Ec {
-                check: &ECDSA_P384_SHA384_FIXED,
-                sign: &ECDSA_P384_SHA384_FIXED_SIGNING,
-            },
-            "ES512" => Self::Ec {
-                check: &ECDSA_P521_SHA512_FIXED,
-                sign: &ECDSA_P521_SHA512_FIXED_SIGNING,
-            },
-            "EdDSA" => Self::Ed,
-            _ => return None,
-        })
-    }
+impl Keys {
+    fn parse(algorithm: Algorithm, files: &Files) -> anyhow::Result<Self> {
+        let is_secret = algorithm.key_type() == KeyType::Secret;
+        let signing = if is_secret {
+            let secret = files.private.as_deref().unwrap_or_default();
+            ensure!(!secret.is_empty(), "the file priv-key is empty");
+            Some(SigningKey::new(algorithm, secret)?)
+        } else {
+            let parse = |file| parse_private_key(algorithm, file).context("priv-key");
+            files.private.as_deref().map(parse).transpose()?
+        };
 
-    /// Parses the keys for this method.
-    fn keys(self, files: &Files) -> anyhow::Result<Keys> {
-        let check = match self {
-            Self::Secret(algorithm) => {
-                let secret = files.private.as_deref().unwrap_or_default();
-                ensure!(!secret.is_empty(), "the file priv-key is empty");
-                return Ok(Keys::Secret(Box::new(hmac::Key::new(algorithm, secret))));
+        let verifying = match (files.public.as_deref().filter(|_| !is_secret), &signing) {
+            (Some(file), _) => {
+                let key = PublicKey::Encoded(public_bytes(file).context("pub-key")?);
+                VerifyingKey::new(algorithm, &key)
             }
-            Self::Rsa { check, .. } | Self::Ec { check, .. } => check,
-            Self::Ed => &ED25519,
+            (None, Some(signing)) => signing.verifying_key(),
+            (None, None) => bail!("there is neither pub-key nor priv-key"),
         };
-        let sign = files
-            .private
-            .as_deref()
-            .map(|file| self.parse_private_key(file));
-        let sign = sign.transpose().context("priv-key")?;
-        let own = sign.as_ref().map(Private::public_key);
-        let given = files.public.as_deref().map(public_bytes);
-        let given = given.transpose().context("pub-key")?;
-        let Some(bytes) = given.or(own) else {
-            bail!("there is neither pub-key nor priv-key");
-        };
-        let check = ParsedPublicKey::new(check, bytes)
-            .map_err(|_| anyhow::anyhow!("pub-key is no key for this sign-method"))?;
-        let keys = Keys::Pair { check, sign };
+        let verifying = verifying.context("pub-key is no key for this sign-method")?;
+
         // Mismatched keys would issue tokens that no member accepts.
-        if let Some(signature) = keys.sign(b"pair") {
+        if let Some(token) = signing.as_ref().and_then(|key| key.sign("{}")) {
             ensure!(
-                keys.is_signature(b"pair", &signature),
+                verifying.has_signed(&Token::parse(&token)?),
                 "pub-key and priv-key do not match"
             );
         }
-        Ok(keys)
+        Ok(Self { verifying, signing })
     }
+}
 
-    fn parse_private_key(self, file: &[u8]) -> anyhow::Result<Private> {
-        let der = pem::parse(file).context("it is not in PEM form")?;
-        let der = der.contents();
-        let wrong = |_| anyhow::anyhow!("it is no private key for this sign-method");
-        match self {
-            Self::Rsa { sign, .. } => {
-                let key = RsaKeyPair::from_der(der).or_else(|_| RsaKeyPair::from_pkcs8(der));
-                let key = key.map_err(wrong)?;
-                ensure!(
-                    key.public_modulus_len() >= MIN_RSA_BYTES,
-                    "an RSA key needs 2048 bits"
-                );
-                Ok(Private::Rsa(key, sign))
-            }
-            Self::Ec { sign, .. } => {
-                let key = EcdsaKeyPair::from_private_key_der(sign, der);
-                let key = key.or_else(|_| EcdsaKeyPair::from_pkcs8(sign, der));
-                Ok(Private::Ec(key.map_err(wrong)?))
-            }
-            // Key files from other programs contain no public key.
-            Self::Ed => {
-                let key = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der);
-                Ok(Private::Ed(key.map_err(wrong)?))
-            }
-            Self::Secret(_) => bail!("a secret is no private key"),
-        }
-    }
+fn parse_private_key(algorithm: Algorithm, file: &[u8]) -> anyhow::Result<SigningKey> {
+    let block = pem::parse(file).context("it is not in PEM form")?;
+    Ok(SigningKey::new(algorithm, block.contents())?)
 }
 
 /// Parses a PEM file with a public key or a certificate.
@@ -318,46 +219,6 @@ fn public_bytes(file: &[u8]) -> anyhow::Result<Vec<u8>> {
     let certificate = Certificate::from_der(block.contents())?;
     let key = certificate.tbs_certificate().subject_public_key_info();
     Ok(key.to_der()?)
-}
-
-impl Private {
-    fn public_key(&self) -> Vec<u8> {
-        use signature::KeyPair;
-        match self {
-            Self::Rsa(key, _) => key.public_key().as_ref().to_vec(),
-            Self::Ec(key) => key.public_key().as_ref().to_vec(),
-            Self::Ed(key) => key.public_key().as_ref().to_vec(),
-        }
-    }
-}
-
-impl Keys {
-    /// `None` without a private key.
-    fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
-        let random = SystemRandom::new();
-        let key = match self {
-            Self::Secret(key) => return Some(hmac::sign(key, message).as_ref().to_vec()),
-            Self::Pair { sign, .. } => sign.as_ref()?,
-        };
-        let signature = match key {
-            Private::Rsa(key, method) => {
-                let mut signature = vec![0; key.public_modulus_len()];
-                let signed = key.sign(*method, &random, message, &mut signature);
-                signed.map(|()| signature)
-            }
-            Private::Ec(key) => key.sign(&random, message).map(|s| s.as_ref().to_vec()),
-            Private::Ed(key) => Ok(key.sign(message).as_ref().to_vec()),
-        };
-        let signature = signature.inspect_err(|_| warn!("could not sign a token"));
-        signature.ok()
-    }
-
-    fn is_signature(&self, message: &[u8], signature: &[u8]) -> bool {
-        match self {
-            Self::Secret(key) => hmac::verify(key, message, signature).is_ok(),
-            Self::Pair { check, .. } => check.verify_sig(message, signature).is_ok(),
-        }
-    }
 }
 
 impl Files {
@@ -395,6 +256,8 @@ fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+
     use super::*;
 
     const NOW: Duration = Duration::from_secs(1_000_000);
@@ -408,6 +271,17 @@ mod tests {
             private_key: Some(file),
             ttl: Duration::from_secs(60),
         }
+    }
+
+    fn sign_claims(signer: &Signer, claims: impl AsRef<[u8]>) -> String {
+        signer
+            .keys
+            .load()
+            .signing
+            .as_ref()
+            .unwrap()
+            .sign(claims)
+            .unwrap()
     }
 
     #[test]
@@ -458,10 +332,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let signer = Signer::load(&options("HS256", folder.path(), "of two")).unwrap();
         let read = |claims: &str| {
-            let header = URL_SAFE_NO_PAD.encode(r#"{"alg":"HS256"}"#);
-            let signed = format!("{header}.{}", URL_SAFE_NO_PAD.encode(claims));
-            let signature = signer.keys.load().sign(signed.as_bytes()).unwrap();
-            let token = format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature));
+            let token = sign_claims(&signer, claims);
             signer.read(&token, NOW).map(|user| user.revision)
         };
         for good in [
@@ -493,7 +364,6 @@ mod tests {
         use rand::{Rng, SeedableRng, rngs::StdRng};
         let folder = tempfile::tempdir().unwrap();
         let signer = Signer::load(&options("HS256", folder.path(), "of two")).unwrap();
-        let header = r#"{"alg":"HS256"}"#;
         let claims = r#"{"username":"a","revision":-1e308,"exp":1e999,"nbf":[{"\ud800":null}]}"#;
         let mut random = StdRng::seed_from_u64(5);
         let mut change = |text: &str| {
@@ -509,11 +379,7 @@ mod tests {
             bytes
         };
         for _ in 0..20_000 {
-            let [header, claims] = [change(header), change(claims)];
-            let [header, claims] = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part));
-            let signed = format!("{header}.{claims}");
-            let signature = signer.keys.load().sign(signed.as_bytes()).unwrap();
-            let token = format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature));
+            let token = sign_claims(&signer, change(claims));
             let _ = signer.read(&token, NOW);
             let token = String::from_utf8_lossy(&change(&token)).into_owned();
             let _ = signer.read(&token, NOW);

@@ -1,0 +1,16 @@
+//! JSON Web Tokens, for etcd's `--auth-token=jwt` and for OIDC. The cryptography is aws-lc's. The usual crate for tokens
+//! lacks ES512, which both need.
+//!
+//! Owns: the parts of a token, the algorithms of RFC 7518, and the one check of a signature.
+//!
+//! Must never know: what claims mean, or where keys come from.
+//!
+//! Start reading in `token.rs`, then `keys.rs`.
+
+mod algorithm;
+mod keys;
+mod token;
+
+pub use algorithm::{Algorithm, KeyType};
+pub use keys::{KeyError, PublicKey, SigningKey, VerifyingKey};
+pub use token::{Malformed, Token};

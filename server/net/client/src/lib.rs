@@ -1,0 +1,17 @@
+//! The client with which Cairn's own commands reach a cluster, of Cairn or of etcd.
+//!
+//! Owns: connections, logins, the choice of a member, and the streams of snapshots and journals.
+//!
+//! Must never know: what a command does with the answers.
+//!
+//! Start reading in `members.rs`.
+
+mod channel;
+mod journal;
+mod members;
+mod snapshot;
+
+pub use channel::collector_channel;
+pub use journal::{FollowError, JournalStream};
+pub use members::{MAX_MESSAGE_BYTES, Member, Members, describe_status, is_unanswered};
+pub use snapshot::{CurrentSnapshot, receive};

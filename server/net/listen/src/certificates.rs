@@ -1,0 +1,39 @@
+//! Self-signed certificates for listeners, and their settings in the log.
+
+use std::path::Path;
+
+use anyhow::Context;
+use config::Url;
+use tls::{Options, Pair};
+
+/// The folder for self-signed certificates below the data directory, as in etcd.
+pub const SELF_MADE: &str = "fixtures";
+
+/// Self-signed certificates for these listeners. They are created if they are missing or no longer valid.
+pub fn self_signed_pair(folder: &Path, listeners: &[Url], years: u32) -> anyhow::Result<Pair> {
+    let hosts = listeners.iter().filter_map(Url::host_str);
+    let hosts = hosts.map(|host| host.trim_matches(['[', ']']).to_owned());
+    let hosts: Vec<String> = hosts.collect();
+    tls::self_signed_pair(folder, &hosts, years).context("could not make certificates")
+}
+
+/// Formats the settings as in etcd's log.
+pub fn describe_options(options: &Options) -> String {
+    let text = |path: Option<&Path>| path.unwrap_or(Path::new("")).display().to_string();
+    let pair = |pair: &Option<Pair>| {
+        let pair = pair.as_ref();
+        let certificate = text(pair.map(|pair| pair.certificate.as_path()));
+        (certificate, text(pair.map(|pair| pair.key.as_path())))
+    };
+    let ((cert, key), (client_cert, client_key)) = (
+        pair(&options.certificate),
+        pair(&options.client_certificate),
+    );
+    format!(
+        "cert = {cert}, key = {key}, client-cert={client_cert}, client-key={client_key}, \
+         trusted-ca = {}, client-cert-auth = {}, crl-file = {}",
+        text(options.trusted_ca.as_deref()),
+        options.client_cert_auth,
+        text(options.revoked.as_deref()),
+    )
+}

@@ -1,0 +1,82 @@
+//! `cairn`: an etcd-compatible server.
+//!
+//! Owns: the dispatch of the command line, to `node` for a member, and to `cli` or `archiver` for a sub-command.
+//!
+//! Must never know: that its failpoints can be enabled. Only `bin/cairn-failpoints` does that.
+//!
+//! Start reading in [`main`].
+
+use std::process::ExitCode;
+
+use cli::{check, export, grpc_proxy, keys, mcp_server, snapshot, tcp_gateway, usage};
+use config::Command;
+use process::{
+    allocator::{self, Allocator},
+    command::{FAILED, USAGE},
+};
+
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
+
+/// Runs the command line, and returns the exit code.
+pub fn main() -> ExitCode {
+    allocator::limit_arenas();
+
+    // Variables that are not UTF-8 cannot be ours.
+    let env = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let args = std::env::args_os().skip(1);
+    let args = args.map(|arg| arg.to_string_lossy().into_owned());
+    match config::parse(args, env, |path| std::fs::read(path)) {
+        Ok(Command::Version) => {
+            print!("{}", version());
+            ExitCode::SUCCESS
+        }
+        Ok(Command::Help) => {
+            print!("{}", config::help());
+            ExitCode::SUCCESS
+        }
+        Ok(Command::Run(config)) => node::start(*config),
+        Ok(Command::Export { config, output }) => export::start(&config, &output),
+        Ok(Command::Check { config, json }) => check::start(&config, json),
+        Ok(Command::TcpGateway(gateway)) => tcp_gateway::start(&gateway),
+        Ok(Command::GrpcProxy(proxy)) => grpc_proxy::start(&proxy),
+        Ok(Command::Backup(backup)) => archiver::start(&backup),
+        Ok(Command::Snapshot(snapshot)) => snapshot::start(*snapshot),
+        Ok(Command::Mcp(settings)) => mcp_server::start(&settings),
+        Ok(Command::Keys(command)) => keys::start(&command),
+        Ok(Command::Usage { client, json }) => usage::start(&client, json),
+        Ok(Command::Say(text)) => {
+            print!("{text}");
+            ExitCode::SUCCESS
+        }
+        Err(config::Error::Command(message)) => {
+            eprintln!("{message}");
+            ExitCode::from(FAILED)
+        }
+        Err(config::Error::Usage(problem)) => {
+            eprintln!("{problem}\nSee 'cairn --help' for all flags.");
+            ExitCode::from(USAGE)
+        }
+        Err(config::Error::Logged(problem, log)) => {
+            node::report_invalid_flags(&problem, Some(&log))
+        }
+        Err(config::Error::Invalid(problem)) => node::report_invalid_flags(&problem, None),
+    }
+}
+
+/// The output of `--version`: etcd's lines, which launchers parse, then Cairn's own.
+fn version() -> String {
+    let os = std::env::consts::OS;
+    let arch = match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    };
+    format!(
+        "etcd Version: {}\nGit SHA: none\nGo Version: none\nGo OS/Arch: {os}/{arch}\n\
+         cairn Version: {}\n",
+        state::version::SERVER,
+        env!("CARGO_PKG_VERSION")
+    )
+}

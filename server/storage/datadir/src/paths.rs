@@ -1,0 +1,103 @@
+//! Where the parts of a member's data are.
+
+use std::{
+    io::ErrorKind,
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context;
+use config::Config;
+use wal::{Metadata, OsVfs, Vfs};
+
+use crate::database::Engines;
+
+/// Folder names below the data directory. `member` and `wal` are etcd's.
+const MEMBER: &str = "member";
+/// The folder of the WAL.
+pub const LOG: &str = "wal";
+const ENGINE: &str = "engine";
+/// The folder for etcd's database and for received snapshots.
+const SNAPSHOTS: &str = "snap";
+/// etcd's database.
+const DATABASE: &str = "db";
+
+/// The paths in a data directory.
+pub struct DataPaths {
+    /// The `member` folder.
+    pub folder: PathBuf,
+    /// The WAL folder.
+    pub log: PathBuf,
+}
+
+impl DataPaths {
+    /// The paths that the flags name.
+    pub fn of(config: &Config) -> Self {
+        Self {
+            folder: config.data_dir.join(MEMBER),
+            log: log_folder(config),
+        }
+    }
+
+    /// The `member` folder. It holds everything except a WAL in `--wal-dir`.
+    pub fn folder(&self) -> &Path {
+        &self.folder
+    }
+
+    /// The member's engines.
+    pub fn engines(&self) -> Engines {
+        Engines::new(self.engine())
+    }
+
+    /// The folder of the engines.
+    pub fn engine(&self) -> PathBuf {
+        self.folder.join(ENGINE)
+    }
+
+    /// The folder for etcd's database and for received snapshots.
+    pub fn snapshot_folder(&self) -> PathBuf {
+        self.folder.join(SNAPSHOTS)
+    }
+
+    /// The path of etcd's database, if etcd left one.
+    pub fn database(&self) -> PathBuf {
+        self.snapshot_folder().join(DATABASE)
+    }
+}
+
+/// Whether the data directory holds a member's data, that is, a WAL.
+///
+/// # Errors
+/// The folder is unreadable. It must not be mistaken for an empty one.
+pub fn has_data(config: &Config) -> anyhow::Result<bool> {
+    has_log(&OsVfs::new(), &log_folder(config))
+}
+
+fn log_folder(config: &Config) -> PathBuf {
+    let beside = || config.data_dir.join(MEMBER).join(LOG);
+    config.wal_dir.clone().unwrap_or_else(beside)
+}
+
+/// Whether a folder holds a WAL.
+///
+/// # Errors
+/// The folder is unreadable.
+pub fn has_log(vfs: &OsVfs, log: &Path) -> anyhow::Result<bool> {
+    match vfs.list(log) {
+        Ok(names) => Ok(names.iter().any(|name| name.ends_with(".wal"))),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error).with_context(|| {
+            format!(
+                "could not read the log's folder {}; it must be one, and this user's",
+                log.display()
+            )
+        }),
+    }
+}
+
+/// The owner of an engine, as stored in its owner file.
+pub fn owner(metadata: &Metadata) -> String {
+    format!(
+        "member {:x} of cluster {:x}",
+        metadata.node_id, metadata.cluster_id
+    )
+}

@@ -1,0 +1,93 @@
+//! The snapshots that a member has received from its leader, and not yet deleted.
+
+use std::{
+    fs,
+    io::{self, ErrorKind},
+    path::{Path, PathBuf},
+};
+
+use peer::SnapshotForm;
+
+/// Suffix of a received database, as in etcd.
+const RECEIVED: &str = ".snap.db";
+/// Suffix of a folder with received engine files.
+const RECEIVED_FILES: &str = ".snap.engine";
+/// Extension of a snapshot while it is being received.
+pub const PART: &str = "part";
+/// Prefixes of temporary files of etcd: received snapshots and defragmentations. etcd removes them when it starts.
+const UNFINISHED: [&str; 2] = ["tmp", "db.tmp"];
+
+/// The path of the received snapshot that ends with the entry `index`.
+pub fn received_path(folder: &Path, index: u64, form: SnapshotForm) -> PathBuf {
+    let end = match form {
+        SnapshotForm::Database => RECEIVED,
+        SnapshotForm::EngineFiles => RECEIVED_FILES,
+    };
+    folder.join(format!("{index:016x}{end}"))
+}
+
+/// Lists received snapshots with their index: databases, and folders with engine files.
+pub fn list_received(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+    let mut found = Vec::new();
+    for path in list_folder(folder)? {
+        let name = path.file_name().and_then(|name| name.to_str());
+        let index = name.and_then(|name| {
+            let database = name.strip_suffix(RECEIVED);
+            database.or_else(|| name.strip_suffix(RECEIVED_FILES))
+        });
+        if let Some(Ok(index)) = index.map(|index| u64::from_str_radix(index, 16)) {
+            found.push((index, path));
+        }
+    }
+    Ok(found)
+}
+
+/// Deletes the received snapshots in `folder` up to the index `applied`.
+pub fn delete_received_in(folder: &Path, applied: u64) -> io::Result<()> {
+    for (index, path) in list_received(folder)? {
+        if index <= applied {
+            failpoint::SNAP_BEFORE_SWEEP.hit();
+            remove(&path)?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the partial snapshots that an earlier process left.
+pub fn remove_parts(folder: &Path) -> io::Result<()> {
+    list_partial(folder)?
+        .iter()
+        .try_for_each(|part| remove(part))
+}
+
+/// Lists partial snapshots.
+pub fn list_partial(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let is_part = |path: &PathBuf| {
+        let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+        let is_etcds = UNFINISHED
+            .iter()
+            .any(|begin| name.starts_with(begin.as_bytes()));
+        is_etcds || path.extension().is_some_and(|end| end == PART)
+    };
+    let mut found = list_folder(folder)?;
+    found.retain(is_part);
+    Ok(found)
+}
+
+/// Lists a folder. A missing folder is empty.
+fn list_folder(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(folder) {
+        Ok(entries) => entries.map(|entry| Ok(entry?.path())).collect(),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Removes a file, or a folder with its files.
+pub fn remove(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        fs::remove_dir_all(path)
+    } else {
+        fs::remove_file(path)
+    }
+}

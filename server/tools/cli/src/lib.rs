@@ -1,0 +1,18 @@
+//! The sub-commands of `cairn`, except `backup`.
+//!
+//! Owns: what each command does with its parsed flags, its output and its exit code.
+//!
+//! Must never know: how flags are parsed (`config`), or a running member's insides.
+//!
+//! Start reading in `start` of the command's module.
+
+pub mod check;
+pub mod export;
+pub mod grpc_proxy;
+pub mod keys;
+pub mod mcp_server;
+mod proxy_loop;
+pub mod snapshot;
+mod srv;
+pub mod tcp_gateway;
+pub mod usage;
