@@ -2,4 +2,5 @@
 
 pub(crate) mod compatibility;
 pub(crate) mod direction;
+pub(crate) mod manual;
 pub(crate) mod package;

@@ -12,7 +12,7 @@ use aws_lc_rs::digest;
 use config::{BackupRestore, RestoreOutput};
 use contract::{IDENTITY_FILE, Identity, backup::Restored};
 use datadir::{folder_of, read_identity, sync_folder, write_synced};
-use snapshot::{Founding, FoundingMember, Revisions, Rows, Target};
+use snapshot::{InitialCluster, InitialMember, Revisions, Rows, Target};
 use tokio::task::spawn_blocking;
 
 use super::{
@@ -36,7 +36,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 pub(super) enum Output {
     Snapshot(PathBuf),
     Member {
-        founding: Founding,
+        founding: InitialCluster,
         target: Target,
         cluster_uid: Option<String>,
     },
@@ -60,13 +60,13 @@ impl Output {
                     initial_cluster.contains_key(name),
                     "--initial-cluster has no member {name:?}: give --name as it stands there"
                 );
-                let members = initial_cluster.iter().map(|(name, urls)| FoundingMember {
+                let members = initial_cluster.iter().map(|(name, urls)| InitialMember {
                     name: name.clone(),
                     peer_urls: urls.iter().cloned().collect(),
                 });
                 Ok(Self::Member {
                     cluster_uid: cluster_uid.clone(),
-                    founding: Founding {
+                    founding: InitialCluster {
                         name: name.clone(),
                         members: members.collect(),
                         token: token.clone(),

@@ -60,11 +60,11 @@ struct Jwk {
 impl KeySet {
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
         let document = serde_json::from_slice(bytes);
-        Self::of(document.map_err(|error| format!("the key set is not JSON: {error}"))?)
+        Self::from_document(document.map_err(|error| format!("the key set is not JSON: {error}"))?)
     }
 
     /// Keys for other purposes or of unknown types are skipped, as RFC 7517 asks.
-    pub fn of(document: Value) -> Result<Self, String> {
+    pub fn from_document(document: Value) -> Result<Self, String> {
         let listed = document.get("keys").and_then(Value::as_array);
         let listed = listed.ok_or("the document is not a key set: it has no array \"keys\"")?;
         let keys: Vec<Key> = listed.iter().filter_map(Key::from_jwk).collect();

@@ -1,0 +1,532 @@
+//! The workloads.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use bytes::Buf;
+use http::uri::PathAndQuery;
+use prost::{
+    DecodeError,
+    encoding::{self, DecodeContext},
+};
+use proto::{
+    etcdserverpb::{
+        LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RequestOp,
+        SnapshotRequest, TxnRequest, WatchCreateRequest, WatchRequest, lease_client::LeaseClient,
+        maintenance_client::MaintenanceClient, request_op::Request, watch_request::RequestUnion,
+    },
+    framed,
+};
+use tokio::{
+    sync::{Notify, mpsc},
+    task::JoinSet,
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{
+    Status, Streaming,
+    client::Grpc,
+    codec::{Codec, DecodeBuf, Decoder},
+    transport::Channel,
+};
+use tonic_prost::ProstCodec;
+
+use crate::{
+    PAGE_KEYS,
+    cluster::{Cluster, MAX_RESPONSE_BYTES, put},
+    report::Turn,
+};
+
+/// Keys that puts are spread over.
+const PUT_KEYS: u64 = 200_000;
+/// The distance between the keys of two clients.
+const CLIENT_STEP: u64 = 1_000_003;
+/// Lease TTL in seconds. No lease expires during a run.
+const TTL: i64 = 10_000;
+/// Watchers of one stream, as in etcd's own load generator.
+pub const WATCHERS_PER_STREAM: usize = 100;
+/// The number of puts in flight. Each goes to all watchers.
+const WATCHED_PUTS: u64 = 8;
+
+/// The workload of one line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Workload {
+    /// Puts of one key.
+    Put,
+    /// Linearizable reads of one key.
+    Get,
+    /// Lists of all of [`PAGE_KEYS`] keys.
+    ListAll,
+    /// Lists of the first [`PAGE_KEYS`] of many keys.
+    ListPage,
+    /// Counts of many keys.
+    Count,
+    /// Transactions of one put.
+    Txn,
+    /// Events to as many watchers of one prefix as there are clients.
+    Watch,
+    /// Renewals of one lease for each client, one after the other on one stream.
+    KeepAlive,
+    /// Megabytes of whole snapshots, one after the other.
+    Snapshot,
+}
+
+/// The samples of a turn: the seconds of each request (or round), and the total units of work.
+struct Samples {
+    latencies: Vec<f64>,
+    units: f64,
+}
+
+/// Runs a workload on a side for `time`.
+pub async fn turn(cluster: &Cluster, workload: Workload, clients: usize, time: Duration) -> Turn {
+    match workload {
+        Workload::Watch => {
+            let watched = Watchers::open(cluster, clients, WATCHERS_PER_STREAM).await;
+            watched.turn(cluster, time).await
+        }
+        _ => measure(cluster, run_clients(cluster, workload, clients, time)).await,
+    }
+}
+
+/// Grants `count` leases, which do not expire during a run.
+pub async fn grant_leases(cluster: &Cluster, count: usize, clients: usize) -> Turn {
+    let grant = async {
+        let mut tasks = JoinSet::new();
+        for client in 0..clients {
+            let mut lease = LeaseClient::new(cluster.channel(client));
+            tasks.spawn(async move {
+                let mut latencies = Vec::new();
+                for _ in (client..count).step_by(clients) {
+                    let began = Instant::now();
+                    let request = LeaseGrantRequest { id: 0, ttl: TTL };
+                    lease.lease_grant(request).await.unwrap();
+                    latencies.push(began.elapsed().as_secs_f64());
+                }
+                latencies
+            });
+        }
+        Samples::per_request(tasks.join_all().await.concat())
+    };
+    measure(cluster, grant).await
+}
+
+async fn measure(cluster: &Cluster, workload: impl Future<Output = Samples>) -> Turn {
+    let before = cluster.cpu();
+    let began = Instant::now();
+    let mut samples = workload.await;
+    let elapsed = began.elapsed().as_secs_f64();
+    let cpu = cluster.cpu() - before;
+
+    samples.latencies.sort_by(f64::total_cmp);
+    let percentile = |share: f64| {
+        let index = (samples.latencies.len() as f64 * share) as usize;
+        let last = samples.latencies.len().saturating_sub(1);
+        samples
+            .latencies
+            .get(index.min(last))
+            .copied()
+            .unwrap_or_default()
+    };
+    Turn {
+        units: samples.units,
+        per_second: samples.units / elapsed,
+        cpu_micros: cpu * 1e6 / samples.units.max(1.0),
+        p50_millis: percentile(0.5) * 1e3,
+        p99_millis: percentile(0.99) * 1e3,
+        worst_millis: percentile(1.0) * 1e3,
+    }
+}
+
+async fn run_clients(
+    cluster: &Cluster,
+    workload: Workload,
+    clients: usize,
+    time: Duration,
+) -> Samples {
+    let stop = Arc::new(AtomicBool::new(false));
+    let mut tasks = JoinSet::new();
+    for client in 0..clients {
+        let stop = Arc::clone(&stop);
+        let caller = Caller::new(cluster, client);
+        tasks.spawn(async move {
+            match workload {
+                Workload::KeepAlive => Samples::per_request(caller.keep_alive(&stop).await),
+                Workload::Snapshot => caller.snapshots(&stop).await,
+                _ => Samples::per_request(caller.requests(workload, &stop).await),
+            }
+        });
+    }
+
+    tokio::time::sleep(time).await;
+    stop.store(true, Ordering::Relaxed);
+    let mut all = Samples::per_request(Vec::new());
+    for samples in tasks.join_all().await {
+        all.latencies.extend(samples.latencies);
+        all.units += samples.units;
+    }
+    all
+}
+
+impl Samples {
+    /// Each request is one unit.
+    fn per_request(latencies: Vec<f64>) -> Self {
+        let units = latencies.len() as f64;
+        Self { latencies, units }
+    }
+}
+
+/// One client.
+struct Caller {
+    client: u64,
+    channel: Channel,
+    kv: proto::etcdserverpb::kv_client::KvClient<Channel>,
+    value: usize,
+}
+
+impl Caller {
+    fn new(cluster: &Cluster, client: usize) -> Self {
+        Self {
+            client: client as u64,
+            channel: cluster.channel(client),
+            kv: cluster.kv(client),
+            value: cluster.value(),
+        }
+    }
+
+    fn put(&self, prefix: &str, key: u64) -> PutRequest {
+        put(prefix, key % PUT_KEYS, self.value)
+    }
+
+    /// Sends requests sequentially until `stop` is set. Returns the seconds that each took.
+    async fn requests(mut self, workload: Workload, stop: &AtomicBool) -> Vec<f64> {
+        let mut latencies = Vec::new();
+        let mut n = 0;
+        while !stop.load(Ordering::Relaxed) {
+            let key = self.client * CLIENT_STEP + n;
+            n += 1;
+            let began = Instant::now();
+            self.request(workload, key).await;
+            latencies.push(began.elapsed().as_secs_f64());
+        }
+        latencies
+    }
+
+    async fn request(&mut self, workload: Workload, key: u64) {
+        match workload {
+            Workload::Put => drop(self.kv.put(self.put("put/", key)).await.unwrap()),
+            Workload::Txn => {
+                let put = Request::RequestPut(self.put("txn/", key));
+                let request = TxnRequest {
+                    success: vec![RequestOp { request: Some(put) }],
+                    ..TxnRequest::default()
+                };
+                drop(self.kv.txn(request).await.unwrap());
+            }
+            _ => {
+                let response = read_range(self.channel.clone(), workload, key)
+                    .await
+                    .unwrap();
+                let found = response.kvs;
+                let count = response.count;
+                let is_expected = match workload {
+                    Workload::Get => (found, count) == (1, 1),
+                    Workload::ListAll => (found, count) == (PAGE_KEYS, PAGE_KEYS),
+                    Workload::ListPage => found == PAGE_KEYS && count > PAGE_KEYS,
+                    _ => found == 0 && count > PAGE_KEYS,
+                };
+                assert!(is_expected, "{workload:?} found {found} of {count}");
+            }
+        }
+    }
+
+    async fn snapshots(self, stop: &AtomicBool) -> Samples {
+        let mut client =
+            MaintenanceClient::new(self.channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let mut latencies = Vec::new();
+        let mut bytes = 0;
+        loop {
+            let began = Instant::now();
+            let mut responses = client
+                .snapshot(SnapshotRequest {})
+                .await
+                .unwrap()
+                .into_inner();
+            while let Some(response) = responses.message().await.unwrap() {
+                bytes += response.blob.len();
+            }
+            latencies.push(began.elapsed().as_secs_f64());
+            if stop.load(Ordering::Relaxed) {
+                let units = bytes as f64 / 1e6;
+                return Samples { latencies, units };
+            }
+        }
+    }
+
+    async fn keep_alive(self, stop: &AtomicBool) -> Vec<f64> {
+        let mut lease = LeaseClient::new(self.channel);
+        let id = self.client as i64 + 1;
+        // The lease may exist from an earlier turn.
+        let _ = lease.lease_grant(LeaseGrantRequest { id, ttl: TTL }).await;
+
+        let (requests, outbound) = mpsc::channel(1);
+        requests.send(LeaseKeepAliveRequest { id }).await.unwrap();
+        let stream = ReceiverStream::new(outbound);
+        let mut responses = lease.lease_keep_alive(stream).await.unwrap().into_inner();
+
+        let mut latencies = Vec::new();
+        let mut began = Instant::now();
+        while let Some(response) = responses.message().await.unwrap() {
+            assert_eq!(response.ttl, TTL);
+            latencies.push(began.elapsed().as_secs_f64());
+            if stop.load(Ordering::Relaxed) {
+                break;
+            }
+            began = Instant::now();
+            requests.send(LeaseKeepAliveRequest { id }).await.unwrap();
+        }
+        latencies
+    }
+}
+
+/// Reads the range of a workload.
+pub async fn read_range(
+    channel: Channel,
+    workload: Workload,
+    key: u64,
+) -> Result<RangeSummary, Status> {
+    let mut client = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+    client.ready().await.unwrap();
+    let request = tonic::Request::new(range(workload, key));
+    let path = PathAndQuery::from_static("/etcdserverpb.KV/Range");
+    let response = client
+        .unary(request, path, RangeSummaryCodec::default())
+        .await;
+    Ok(response?.into_inner())
+}
+
+pub fn range(workload: Workload, key: u64) -> RangeRequest {
+    let list = |prefix: &str, limit, count_only| RangeRequest {
+        key: format!("{prefix}/").into(),
+        range_end: format!("{prefix}0").into(),
+        limit,
+        count_only,
+        ..RangeRequest::default()
+    };
+    match workload {
+        Workload::ListAll => list("page", 0, false),
+        Workload::ListPage => list("many", PAGE_KEYS as i64, false),
+        Workload::Count => list("many", 0, true),
+        _ => RangeRequest {
+            // Every stage has at least this many keys.
+            key: format!("many/{:08}", key % crate::MANY_KEYS).into(),
+            ..RangeRequest::default()
+        },
+    }
+}
+
+/// The part of a RangeResponse that the client decodes. Decoding KeyValues would cost the same for either server, and
+/// would hide their difference when the client shares the machine.
+#[derive(Debug, Default)]
+pub struct RangeSummary {
+    /// The number of KeyValues.
+    kvs: u64,
+    /// The response's field `count`.
+    count: u64,
+}
+
+impl RangeSummary {
+    const KVS_FIELD: u32 = 2;
+    const COUNT_FIELD: u32 = 4;
+
+    fn read(mut bytes: impl Buf) -> Result<Self, DecodeError> {
+        let mut summary = Self::default();
+        while bytes.has_remaining() {
+            let (field, wire_type) = encoding::decode_key(&mut bytes)?;
+            match field {
+                Self::COUNT_FIELD => summary.count = encoding::decode_varint(&mut bytes)?,
+                _ => {
+                    summary.kvs += u64::from(field == Self::KVS_FIELD);
+                    encoding::skip_field(wire_type, field, &mut bytes, DecodeContext::default())?;
+                }
+            }
+        }
+        Ok(summary)
+    }
+}
+
+/// Sends RangeRequests and reads [`RangeSummary`]s.
+#[derive(Debug, Default)]
+struct RangeSummaryCodec {
+    requests: ProstCodec<RangeRequest, ()>,
+}
+
+impl Codec for RangeSummaryCodec {
+    type Encode = RangeRequest;
+    type Decode = RangeSummary;
+    type Encoder = <ProstCodec<RangeRequest, ()> as Codec>::Encoder;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        self.requests.encoder()
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self::default()
+    }
+}
+
+impl Decoder for RangeSummaryCodec {
+    type Item = RangeSummary;
+    type Error = Status;
+
+    fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<RangeSummary>, Status> {
+        let summary = RangeSummary::read(bytes);
+        summary
+            .map(Some)
+            .map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+/// Open watchers, and the number of events that they have received.
+pub struct Watchers {
+    watchers: u64,
+    events: Arc<AtomicU64>,
+    arrived: Arc<Notify>,
+    /// Dropping it closes the streams.
+    _streams: JoinSet<()>,
+    _requests: Vec<mpsc::Sender<WatchRequest>>,
+}
+
+impl Watchers {
+    /// Creates watchers of one prefix, `per_stream` on each stream.
+    pub async fn open(cluster: &Cluster, watchers: usize, per_stream: usize) -> Self {
+        let events = Arc::new(AtomicU64::new(0));
+        let arrived = Arc::new(Notify::new());
+        let mut streams = JoinSet::new();
+        let mut requests = Vec::new();
+        for first in (0..watchers).step_by(per_stream) {
+            let count = per_stream.min(watchers - first);
+            let (sender, mut responses) = watch(cluster.channel(first / per_stream), count).await;
+            requests.push(sender);
+            let events = Arc::clone(&events);
+            let arrived = Arc::clone(&arrived);
+            streams.spawn(async move {
+                while let Ok(Some(response)) = responses.message().await {
+                    assert!(!response.canceled, "{}", response.cancel_reason);
+                    let found = response.events.count() as u64;
+                    events.fetch_add(found, Ordering::Release);
+                    arrived.notify_one();
+                }
+            });
+        }
+
+        Self {
+            watchers: watchers as u64,
+            events,
+            arrived,
+            _streams: streams,
+            _requests: requests,
+        }
+    }
+
+    /// Measures the events of puts for `time`.
+    pub async fn turn(&self, cluster: &Cluster, time: Duration) -> Turn {
+        measure(cluster, self.rounds(cluster, time)).await
+    }
+
+    /// Runs rounds of puts. A round ends when every watcher has all its events, so that neither server can run ahead of
+    /// its watchers.
+    async fn rounds(&self, cluster: &Cluster, time: Duration) -> Samples {
+        let began = Instant::now();
+        let mut latencies = Vec::new();
+        while began.elapsed() < time {
+            let round = Instant::now();
+            let expected = self.events.load(Ordering::Acquire) + self.watchers * WATCHED_PUTS;
+
+            let mut puts = JoinSet::new();
+            for key in 0..WATCHED_PUTS {
+                let mut kv = cluster.kv(key as usize);
+                let put = cluster.put("watched/", key);
+                puts.spawn(async move { drop(kv.put(put).await.unwrap()) });
+            }
+            puts.join_all().await;
+
+            while self.events.load(Ordering::Acquire) < expected {
+                self.arrived.notified().await;
+            }
+            assert_eq!(self.events.load(Ordering::Acquire), expected);
+            latencies.push(round.elapsed().as_secs_f64());
+        }
+
+        let units = latencies.len() as f64 * (self.watchers * WATCHED_PUTS) as f64;
+        Samples { latencies, units }
+    }
+}
+
+/// Opens a stream and waits until all its watchers are created.
+async fn watch(
+    channel: Channel,
+    watchers: usize,
+) -> (mpsc::Sender<WatchRequest>, Streaming<framed::WatchResponse>) {
+    let mut client = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+    client.ready().await.unwrap();
+    let (requests, outbound) = mpsc::channel(watchers);
+    for _ in 0..watchers {
+        let create = WatchCreateRequest {
+            key: "watched/".into(),
+            range_end: "watched0".into(),
+            ..WatchCreateRequest::default()
+        };
+        let request = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
+        requests.send(request).await.unwrap();
+    }
+
+    let stream = tonic::Request::new(ReceiverStream::new(outbound));
+    let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
+    let codec: ProstCodec<WatchRequest, framed::WatchResponse> = ProstCodec::default();
+    let mut responses = client
+        .streaming(stream, path, codec)
+        .await
+        .unwrap()
+        .into_inner();
+
+    for _ in 0..watchers {
+        let response = responses.message().await.unwrap().unwrap();
+        assert!(response.created && !response.canceled);
+    }
+    (requests, responses)
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+    use proto::{etcdserverpb::RangeResponse, mvccpb::KeyValue};
+
+    use super::*;
+
+    #[test]
+    fn summary_counts_key_values() {
+        let response = RangeResponse {
+            header: Some(Default::default()),
+            kvs: vec![
+                KeyValue {
+                    key: "k".into(),
+                    ..KeyValue::default()
+                };
+                3
+            ],
+            more: true,
+            count: 300,
+        };
+        let bytes = response.encode_to_vec();
+        let summary = RangeSummary::read(&bytes[..]).unwrap();
+        assert_eq!((summary.kvs, summary.count), (3, 300));
+        assert!(RangeSummary::read(&bytes[..bytes.len() - 1]).is_err());
+    }
+}
