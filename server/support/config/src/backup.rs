@@ -10,7 +10,7 @@ use address::Url;
 
 use crate::{
     Client, Command, Error,
-    calls::CLIENT_FLAGS,
+    client::CLIENT_FLAGS,
     pflags::{PCommand, PFlag, PGroup, ValueType},
 };
 

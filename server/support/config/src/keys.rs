@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     Client, Command, Error,
-    calls::{CLIENT_FLAGS, ClientSettings},
+    client::{CLIENT_FLAGS, ClientSettings},
     pflags::{PCommand, PFlag, PValues, ValueType},
 };
 

@@ -12,7 +12,7 @@
 
 mod audit;
 mod backup;
-mod calls;
+mod client;
 mod commands;
 mod compaction;
 mod discovery;
@@ -46,7 +46,7 @@ use std::{
 pub use address::Url;
 pub use audit::{Audit, AuditLog};
 pub use backup::{Backup, BackupRestore, BackupRun, BackupTask, RestoreOutput};
-pub use calls::{Client, Credentials};
+pub use client::{Client, Credentials};
 pub use compaction::AutoCompaction;
 pub use discovery::{Discovery, Registry, Secret, Srv};
 pub use flags::{Effect, FLAGS, Flag, Kind, OWN};

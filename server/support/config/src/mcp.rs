@@ -10,7 +10,7 @@ use address::{Url, split_host_port};
 
 use crate::{
     Client, Command, Error, KeyPair,
-    calls::CLIENT_FLAGS,
+    client::CLIENT_FLAGS,
     pflags::{PCommand, PFlag, PValues, ValueType},
 };
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     Client, Command, Config, Error,
-    calls::{CLIENT_FLAGS, ClientSettings, NO_EFFECT},
+    client::{CLIENT_FLAGS, ClientSettings, NO_EFFECT},
     pflags::{PCommand, PFlag, PGroup, ValueType},
 };
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     Client, Command, Error,
-    calls::CLIENT_FLAGS,
+    client::CLIENT_FLAGS,
     pflags::{PCommand, PFlag, ValueType},
 };
 
