@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use crate::{Error, LogRotation, Url, Values, values};
+use crate::{Error, FlagValues, LogRotation, Url, values};
 
 /// The flags that need an output.
-const OPTIONS: [&str; 5] = [
+const DEPENDENT_FLAGS: [&str; 5] = [
     "cairn-audit-log-rotation",
     "cairn-audit-otlp-ca-file",
     "cairn-audit-reads",
@@ -41,10 +41,10 @@ pub enum AuditLog {
 
 impl Audit {
     /// Reads the audit flags; `None` without an output.
-    pub(crate) fn of(v: &Values<'_>) -> Result<Option<Self>, Error> {
-        let rotation = LogRotation::parse(&v.text("cairn-audit-log-rotation"))
+    pub(crate) fn from_flags(flags: &FlagValues<'_>) -> Result<Option<Self>, Error> {
+        let rotation = LogRotation::parse(&flags.text("cairn-audit-log-rotation"))
             .map_err(|error| Error::Invalid(format!("--cairn-audit-log-rotation: {error}")))?;
-        let log = match v.text("cairn-audit-log").as_str() {
+        let log = match flags.text("cairn-audit-log").as_str() {
             "" => None,
             "stdout" | "-" | "/dev/stdout" => Some(AuditLog::Stdout),
             "stderr" | "/dev/stderr" => {
@@ -55,18 +55,20 @@ impl Audit {
             }
             path => Some(AuditLog::File(path.into(), rotation)),
         };
-        let collector = collector(&v.text("cairn-audit-otlp-endpoint"))?;
+        let collector = parse_collector(&flags.text("cairn-audit-otlp-endpoint"))?;
+
         if log.is_none() && collector.is_none() {
             // A user that sets one of these expects an audit stream.
-            let is_set = |name: &&str| v.text(name) != crate::flags::default_of(name);
-            return match OPTIONS.into_iter().find(is_set) {
+            let is_set = |name: &&str| flags.text(name) != crate::flags::default_of(name);
+            return match DEPENDENT_FLAGS.into_iter().find(is_set) {
                 Some(name) => Err(Error::Invalid(format!(
                     "--{name} needs an output: set --cairn-audit-log or --cairn-audit-otlp-endpoint"
                 ))),
                 None => Ok(None),
             };
         }
-        let collector_ca = v.path("cairn-audit-otlp-ca-file");
+
+        let collector_ca = flags.path("cairn-audit-otlp-ca-file");
         if collector_ca.is_some() && collector.as_ref().is_none_or(|url| url.scheme() != "https") {
             return Err(Error::Invalid(
                 "--cairn-audit-otlp-ca-file needs an https URL in --cairn-audit-otlp-endpoint"
@@ -77,18 +79,18 @@ impl Audit {
             log,
             collector,
             collector_ca,
-            reads: v.bool("cairn-audit-reads"),
-            values: v.bool("cairn-audit-values"),
-            required: v.bool("cairn-audit-required"),
+            reads: flags.bool("cairn-audit-reads"),
+            values: flags.bool("cairn-audit-values"),
+            required: flags.bool("cairn-audit-required"),
         }))
     }
 }
 
-fn collector(text: &str) -> Result<Option<Url>, Error> {
+fn parse_collector(text: &str) -> Result<Option<Url>, Error> {
     if text.is_empty() {
         return Ok(None);
     }
-    match values::urls(text).as_deref() {
+    match values::parse_urls(text).as_deref() {
         Ok([url]) if matches!(url.scheme(), "http" | "https") => Ok(Some(url.clone())),
         _ => Err(Error::Invalid(format!(
             "--cairn-audit-otlp-endpoint={text} is not the URL of a collector: give scheme, host and port of \

@@ -7,15 +7,19 @@ use std::{
 };
 
 use address::Url;
+use clap::{ArgMatches, Args, Parser};
 
 use crate::{
-    Client, Command, Error,
-    client::CLIENT_FLAGS,
-    pflags::{PCommand, PFlag, PGroup, ValueType},
+    Client, Command, EarlyExit, Environment, clap_parser, client,
+    pflags::parse_duration,
+    server::parse_members,
+    values::{non_empty_path, parse_integer},
 };
 
-/// The sub-command's name.
 pub(crate) const BACKUP: &str = "backup";
+
+/// More frequent bases cost more than a longer replay.
+const MIN_BASE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A parsed `cairn backup` command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,420 +123,425 @@ pub enum RestoreOutput {
     },
 }
 
-const ARCHIVE: PFlag = PFlag::new(
-    "archive",
-    ValueType::Text,
-    "",
-    "location of the archive: a directory, or s3://BUCKET/PREFIX",
-);
-const ENCRYPTION_KEY_FILE: PFlag = PFlag::new(
-    "encryption-key-file",
-    ValueType::Text,
-    "",
-    "file with the key that the archive is encrypted with: 32 bytes in base64",
-);
-const FORMER_ENCRYPTION_KEY_FILE: PFlag = PFlag::new(
-    "former-encryption-key-file",
-    ValueType::Repeated,
-    "",
-    "file with an earlier key, which only decrypts; repeat the flag for each key",
-);
-const ALLOW_UNENCRYPTED: PFlag = PFlag::new(
-    "allow-unencrypted",
-    ValueType::Bool,
-    "false",
-    "write without --encryption-key-file although the archive has encrypted backups",
-);
-const SCRATCH_DIR: PFlag = PFlag::new(
-    "scratch-dir",
-    ValueType::Text,
-    "",
-    "directory for temporary files; it needs enough free space for the database",
-);
-
-const WRITE_OUT: PFlag = PFlag::new(
-    "write-out",
-    ValueType::Text,
-    "simple",
-    "set the output format (simple, json)",
-)
-.with_shorthand('w');
-
-const OUTPUT: PFlag =
-    PFlag::new("output", ValueType::Text, "", "the same as --write-out").with_shorthand('o');
-const RESULT_FILE: PFlag = PFlag::new(
-    "result-file",
-    ValueType::Text,
-    "",
-    "also write the result as JSON, or the error, to this file, such as /dev/termination-log",
-);
-const CLUSTER: PFlag = PFlag::new(
-    "cluster",
-    ValueType::Bool,
-    "false",
-    "use all endpoints from the cluster member list, also of members that are added later",
-);
-const HISTORY: PFlag = PFlag::new(
-    "history",
-    ValueType::Text,
-    "",
-    "ID of the history to read, as 'cairn backup list' shows it (default the newest)",
-);
-
-const fn count(name: &'static str, usage: &'static str) -> PFlag {
-    PFlag::new(name, ValueType::Uint32, "0", usage)
+/// Back up a cluster, and restore it to any point in time
+#[derive(Parser)]
+#[command(name = BACKUP)]
+pub(crate) enum BackupArgs {
+    /// Back up a cluster continuously: its log every 10 seconds, and a full backup (base) periodically
+    #[command(args = client::clap_args())]
+    Run {
+        #[command(flatten)]
+        writer: WriterArgs,
+        #[command(flatten)]
+        run: RunArgs,
+    },
+    /// Write one full backup (base) of the current database
+    #[command(args = client::clap_args())]
+    Now {
+        #[command(flatten)]
+        writer: WriterArgs,
+        #[command(flatten)]
+        format: FormatArgs,
+        /// Also write the result as JSON, or the error, to this file, such as /dev/termination-log
+        #[arg(long, value_name = "FILE")]
+        result_file: Option<String>,
+    },
+    /// Show the time ranges that can be restored
+    List {
+        #[command(flatten)]
+        archive: ArchiveArgs,
+        #[command(flatten)]
+        format: FormatArgs,
+    },
+    /// Replay the log from one base to the next, and compare the result with that base
+    Verify {
+        #[command(flatten)]
+        reader: ReaderArgs,
+        /// The ID of the history to read, as 'cairn backup list' shows it; by default the newest
+        #[arg(long, value_name = "ID")]
+        history: Option<String>,
+        /// Verify all bases of the history, not only the newest
+        #[arg(long)]
+        all: bool,
+    },
+    /// Show the changes of a key: user, time and value
+    Log {
+        #[command(flatten)]
+        reader: ReaderArgs,
+        /// The ID of the history to read, as 'cairn backup list' shows it; by default the newest
+        #[arg(long, value_name = "ID")]
+        history: Option<String>,
+        /// The key (required)
+        #[arg(long)]
+        key: Option<String>,
+    },
+    /// Restore to a point in time: as the data directory of a new member, or as a snapshot file
+    Restore {
+        #[command(flatten)]
+        reader: ReaderArgs,
+        #[command(flatten)]
+        restore: Box<RestoreArgs>,
+        /// Also write the result as JSON, or the error, to this file, such as /dev/termination-log
+        #[arg(long, value_name = "FILE")]
+        result_file: Option<String>,
+    },
 }
 
-pub(crate) const COMMANDS: PGroup = PGroup {
-    name: BACKUP,
-    short: "Back up a cluster, and restore it to any point in time",
-    commands: &[
-        PCommand {
-            group: BACKUP,
-            name: "run",
-            words: "",
-            shared: CLIENT_FLAGS,
-            short: "Back up a cluster continuously: its log every 10 seconds, and a full backup (base) periodically",
-            flags: &[
-                ALLOW_UNENCRYPTED,
-                ARCHIVE,
-                PFlag::new(
-                    "base-interval",
-                    ValueType::Duration,
-                    "24h0m0s",
-                    "interval between full backups (bases); a restore starts from a base and replays the log after it",
-                ),
-                CLUSTER,
-                ENCRYPTION_KEY_FILE,
-                FORMER_ENCRYPTION_KEY_FILE,
-                PFlag::new(
-                    "keep",
-                    ValueType::Duration,
-                    "0s",
-                    "how long point-in-time restore stays possible, such as 336h; without any --keep flag nothing is deleted",
-                ),
-                count("keep-daily", "also keep the last base of this many days"),
-                count("keep-hourly", "also keep the last base of this many hours"),
-                count("keep-last", "also keep this many of the newest bases"),
-                count(
-                    "keep-monthly",
-                    "also keep the last base of this many months",
-                ),
-                count("keep-weekly", "also keep the last base of this many weeks"),
-                PFlag::new(
-                    "listen-metrics-url",
-                    ValueType::Text,
-                    "",
-                    "URL on which to serve /metrics, /status and /livez, such as http://127.0.0.1:2382",
-                ),
-                SCRATCH_DIR,
-                PFlag::new(
-                    "scrub-interval",
-                    ValueType::Duration,
-                    "168h0m0s",
-                    "time in which each object of the archive is read once, to find damage; 0s turns that off",
-                ),
-                PFlag::new(
-                    "verify",
-                    ValueType::Bool,
-                    "true",
-                    "verify each new base by a test restore; --scratch-dir then needs three times the size of the database",
-                ),
-            ],
-        },
-        PCommand {
-            group: BACKUP,
-            name: "now",
-            words: "",
-            shared: CLIENT_FLAGS,
-            short: "Write one full backup (base) of the current database",
-            flags: &[
-                ALLOW_UNENCRYPTED,
-                ARCHIVE,
-                CLUSTER,
-                ENCRYPTION_KEY_FILE,
-                FORMER_ENCRYPTION_KEY_FILE,
-                OUTPUT,
-                RESULT_FILE,
-                SCRATCH_DIR,
-                WRITE_OUT,
-            ],
-        },
-        PCommand {
-            group: BACKUP,
-            name: "list",
-            words: "",
-            shared: &[],
-            short: "Show the time ranges that can be restored",
-            flags: &[
-                ARCHIVE,
-                ENCRYPTION_KEY_FILE,
-                FORMER_ENCRYPTION_KEY_FILE,
-                OUTPUT,
-                WRITE_OUT,
-            ],
-        },
-        PCommand {
-            group: BACKUP,
-            name: "verify",
-            words: "",
-            shared: &[],
-            short: "Replay the log from one base to the next, and compare the result with that base",
-            flags: &[
-                PFlag::new(
-                    "all",
-                    ValueType::Bool,
-                    "false",
-                    "verify all bases of the history, not only the newest",
-                ),
-                ARCHIVE,
-                ENCRYPTION_KEY_FILE,
-                FORMER_ENCRYPTION_KEY_FILE,
-                HISTORY,
-                OUTPUT,
-                SCRATCH_DIR,
-                WRITE_OUT,
-            ],
-        },
-        PCommand {
-            group: BACKUP,
-            name: "log",
-            words: "",
-            shared: &[],
-            short: "Show the changes of a key: user, time and value",
-            flags: &[
-                ARCHIVE,
-                ENCRYPTION_KEY_FILE,
-                FORMER_ENCRYPTION_KEY_FILE,
-                HISTORY,
-                PFlag::new("key", ValueType::Text, "", "the key"),
-                OUTPUT,
-                SCRATCH_DIR,
-                WRITE_OUT,
-            ],
-        },
-        PCommand {
-            group: BACKUP,
-            name: "restore",
-            words: "",
-            shared: &[],
-            short: "Restore to a point in time: as the data directory of a new member, or as a snapshot file",
-            flags: &[
-                ARCHIVE,
-                PFlag::new(
-                    "cluster-uid",
-                    ValueType::Text,
-                    "",
-                    "set by the operator: UID of the EtcdCluster that the data directory is for",
-                ),
-                PFlag::new(
-                    "data-dir",
-                    ValueType::Text,
-                    "",
-                    "path to the data directory to create; not with --snapshot",
-                ),
-                ENCRYPTION_KEY_FILE,
-                FORMER_ENCRYPTION_KEY_FILE,
-                PFlag::new(
-                    "history",
-                    ValueType::Text,
-                    "",
-                    "ID of the history to restore from, as 'cairn backup list' shows it, if several contain the restore point",
-                ),
-                PFlag::new(
-                    "initial-cluster",
-                    ValueType::Text,
-                    "default=http://localhost:2380",
-                    "initial cluster configuration for restore bootstrap",
-                ),
-                PFlag::new(
-                    "initial-cluster-token",
-                    ValueType::Text,
-                    "etcd-cluster",
-                    "initial cluster token for the etcd cluster during restore bootstrap",
-                ),
-                PFlag::new(
-                    "keep-users",
-                    ValueType::Bool,
-                    "false",
-                    "take users, roles and passwords from the newest restore point of the archive",
-                ),
-                PFlag::new(
-                    "name",
-                    ValueType::Text,
-                    "default",
-                    "human-readable name for this member",
-                ),
-                OUTPUT,
-                RESULT_FILE,
-                SCRATCH_DIR,
-                PFlag::new(
-                    "snapshot",
-                    ValueType::Text,
-                    "",
-                    "path to the snapshot file to create, for 'etcdutl snapshot restore'",
-                ),
-                PFlag::new(
-                    "to",
-                    ValueType::Text,
-                    "",
-                    "restore point: a time such as 2026-12-24T18:00:00Z, revision=N or index=N (default the newest)",
-                ),
-                PFlag::new(
-                    "wal-dir",
-                    ValueType::Text,
-                    "",
-                    "path to the WAL directory (use --data-dir if none given)",
-                ),
-                WRITE_OUT,
-            ],
-        },
-    ],
-};
+#[derive(Args)]
+pub(crate) struct ArchiveArgs {
+    /// The location of the archive: a directory, or s3://BUCKET/PREFIX (required)
+    #[arg(long, value_name = "LOCATION")]
+    archive: Option<String>,
+    /// The file with the key that the archive is encrypted with: 32 bytes in base64
+    #[arg(long, value_name = "FILE")]
+    encryption_key_file: Option<String>,
+    /// A file with an earlier key, which only decrypts; repeat the flag for each key
+    #[arg(long, value_name = "FILE")]
+    former_encryption_key_file: Vec<String>,
+}
 
-/// More frequent bases cost more than a longer replay.
-const MIN_BASE_INTERVAL: Duration = Duration::from_secs(60);
+#[derive(Args)]
+pub(crate) struct FormatArgs {
+    /// The output format (simple, json)
+    #[arg(long, short, value_name = "FORMAT", default_value = "simple")]
+    write_out: String,
+    /// The same as --write-out
+    #[arg(long, short, value_name = "FORMAT")]
+    output: Option<String>,
+}
+
+#[derive(Args)]
+pub(crate) struct ScratchArgs {
+    /// The directory for temporary files; it needs enough free space for the database
+    #[arg(long, value_name = "DIRECTORY")]
+    scratch_dir: Option<String>,
+}
+
+/// The flags of the commands that write bases.
+#[derive(Args)]
+pub(crate) struct WriterArgs {
+    #[command(flatten)]
+    archive: ArchiveArgs,
+    #[command(flatten)]
+    scratch: ScratchArgs,
+    /// Write without --encryption-key-file although the archive has encrypted backups
+    #[arg(long)]
+    allow_unencrypted: bool,
+    /// Use all endpoints from the cluster member list, also of members that are added later
+    #[arg(long)]
+    cluster: bool,
+}
+
+/// The flags of the commands that read bases.
+#[derive(Args)]
+pub(crate) struct ReaderArgs {
+    #[command(flatten)]
+    archive: ArchiveArgs,
+    #[command(flatten)]
+    scratch: ScratchArgs,
+    #[command(flatten)]
+    format: FormatArgs,
+}
+
+#[derive(Args)]
+pub(crate) struct RunArgs {
+    /// The interval between full backups (bases); a restore starts from a base and replays the log after it
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_duration)]
+    base_interval: Duration,
+    /// How long point-in-time restore stays possible, such as 336h; without any --keep flag nothing is deleted
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_duration)]
+    keep: Duration,
+    /// Also keep this many of the newest bases
+    #[arg(long, value_name = "N", default_value = "0", value_parser = parse_integer::<u32>)]
+    keep_last: u32,
+    /// Also keep the last base of this many hours
+    #[arg(long, value_name = "N", default_value = "0", value_parser = parse_integer::<u32>)]
+    keep_hourly: u32,
+    /// Also keep the last base of this many days
+    #[arg(long, value_name = "N", default_value = "0", value_parser = parse_integer::<u32>)]
+    keep_daily: u32,
+    /// Also keep the last base of this many weeks
+    #[arg(long, value_name = "N", default_value = "0", value_parser = parse_integer::<u32>)]
+    keep_weekly: u32,
+    /// Also keep the last base of this many months
+    #[arg(long, value_name = "N", default_value = "0", value_parser = parse_integer::<u32>)]
+    keep_monthly: u32,
+    /// The URL on which to serve /metrics, /status and /livez, such as http://127.0.0.1:2382
+    #[arg(long, value_name = "URL")]
+    listen_metrics_url: Option<String>,
+    /// The time in which each object of the archive is read once, to find damage; 0s turns that off
+    #[arg(long, value_name = "DURATION", default_value = "168h", value_parser = parse_duration)]
+    scrub_interval: Duration,
+    /// Verify each new base by a test restore; --scratch-dir then needs three times the size of the database
+    #[arg(long, default_value = "true")]
+    verify: bool,
+}
+
+#[derive(Args)]
+pub(crate) struct RestoreArgs {
+    /// The restore point: a time such as 2026-12-24T18:00:00Z, revision=N or index=N; by default the newest
+    #[arg(long, value_name = "POINT")]
+    to: Option<String>,
+    /// The ID of the history to restore from, as 'cairn backup list' shows it, if several contain the restore point
+    #[arg(long, value_name = "ID")]
+    history: Option<String>,
+    /// Take users, roles and passwords from the newest restore point of the archive
+    #[arg(long)]
+    keep_users: bool,
+    /// The snapshot file to create, for 'etcdutl snapshot restore'
+    #[arg(long, value_name = "FILE")]
+    snapshot: Option<String>,
+    /// The data directory to create; not with --snapshot
+    #[arg(long, value_name = "DIRECTORY")]
+    data_dir: Option<String>,
+    /// The WAL directory; by default inside --data-dir
+    #[arg(long, value_name = "DIRECTORY")]
+    wal_dir: Option<String>,
+    /// The name of this member
+    #[arg(long, default_value = "default")]
+    name: String,
+    /// The names and peer URLs of the members of the new cluster
+    #[arg(
+        long,
+        value_name = "MEMBERS",
+        default_value = "default=http://localhost:2380"
+    )]
+    initial_cluster: String,
+    /// The token from which the ID of the new cluster is derived
+    #[arg(long, value_name = "TOKEN", default_value = "etcd-cluster")]
+    initial_cluster_token: String,
+    /// Set by the operator: the UID of the EtcdCluster that the data directory is for
+    #[arg(long, value_name = "UID")]
+    cluster_uid: Option<String>,
+}
 
 /// Parses the arguments after `backup`.
-pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Command, Error> {
-    let (command, values) = match COMMANDS.parse(args)? {
-        Ok(parsed) => parsed,
-        Err(said) => return Ok(said),
-    };
-    let refused = |text: &str| {
-        Error::Command(format!(
-            "Error: {text}\nSee 'cairn backup {} --help'.",
-            command.name
-        ))
-    };
-    let invalid = |text: &str| Err(refused(text));
-    let text = |name| command.text(&values, name);
-    let path = |name| {
-        let text = text(name);
-        (!text.is_empty()).then(|| PathBuf::from(text))
-    };
-    let archive = text("archive");
-    if archive.is_empty() {
-        return invalid("--archive is missing: give a folder, or s3://BUCKET/PREFIX");
+pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, EarlyExit> {
+    clap_parser::parse(args, |args: BackupArgs, matches| {
+        Ok(Command::Backup(Box::new(args.into_backup(matches, env)?)))
+    })
+}
+
+impl BackupArgs {
+    fn into_backup(self, matches: &ArgMatches, env: &Environment) -> Result<Backup, String> {
+        let client = || Client::from_clap(matches, env);
+        let (common, task) = match self {
+            Self::Run { writer, run } => {
+                let common = writer.into_backup()?;
+                let settings = Box::new(run.into_settings()?);
+                (common, BackupTask::Run(client()?, settings))
+            }
+            Self::Now {
+                writer,
+                format,
+                result_file,
+            } => {
+                let mut common = writer.into_backup()?;
+                common.json = format.is_json()?;
+                common.result_file = result_file.and_then(non_empty_path);
+                (common, BackupTask::Now(client()?))
+            }
+            Self::List { archive, format } => {
+                let mut common = archive.into_backup()?;
+                common.json = format.is_json()?;
+                (common, BackupTask::List)
+            }
+            Self::Verify {
+                reader,
+                history,
+                all,
+            } => {
+                let common = reader.into_backup()?;
+                let history = given_or_newest("history", history)?;
+                (common, BackupTask::Verify { history, all })
+            }
+            Self::Log {
+                reader,
+                history,
+                key,
+            } => {
+                let common = reader.into_backup()?;
+                let history = given_or_newest("history", history)?;
+                let key = key
+                    .filter(|key| !key.is_empty())
+                    .ok_or("--key is missing")?;
+                (common, BackupTask::Log { key, history })
+            }
+            Self::Restore {
+                reader,
+                restore,
+                result_file,
+            } => {
+                let mut common = reader.into_backup()?;
+                common.result_file = result_file.and_then(non_empty_path);
+                (
+                    common,
+                    BackupTask::Restore(Box::new(restore.into_settings()?)),
+                )
+            }
+        };
+        Ok(Backup { task, ..common })
     }
-    let allow_unencrypted = command.get_bool(&values, "allow-unencrypted");
-    // A script passes an empty value when its variable is missing.
-    let lacks_key = values.is_set("encryption-key-file") && text("encryption-key-file").is_empty();
-    if lacks_key && !allow_unencrypted && matches!(command.name, "run" | "now") {
-        return invalid("--encryption-key-file is empty: give the file, or --allow-unencrypted");
+}
+
+impl ArchiveArgs {
+    /// The settings that all commands have. The caller sets the task and its own flags.
+    fn into_backup(self) -> Result<Backup, String> {
+        let archive = self
+            .archive
+            .filter(|archive| !archive.is_empty())
+            .ok_or("--archive is missing: give a folder, or s3://BUCKET/PREFIX")?;
+        Ok(Backup {
+            archive,
+            key_file: self.encryption_key_file.and_then(non_empty_path),
+            former_key_files: self
+                .former_encryption_key_file
+                .into_iter()
+                .map(PathBuf::from)
+                .collect(),
+            allow_unencrypted: false,
+            scratch_dir: None,
+            json: false,
+            result_file: None,
+            all_members: false,
+            task: BackupTask::List,
+        })
     }
-    let former_key_files = command.get_list(&values, "former-encryption-key-file");
-    let format = if values.is_set("output") {
-        "output"
-    } else {
-        "write-out"
-    };
-    let json = match text(format).as_str() {
-        "" | "simple" => false,
-        "json" => true,
-        _ => return invalid(&format!("--{format} is neither simple nor json")),
-    };
-    // An unset variable in a script must not select the newest moment.
-    let is_empty = |name: &&'static str| values.is_set(name) && text(name).is_empty();
-    if let Some(name) = ["to", "history"].into_iter().find(is_empty) {
-        return invalid(&format!(
-            "--{name} is empty: give a value, or leave the flag out for the newest"
+}
+
+impl WriterArgs {
+    fn into_backup(self) -> Result<Backup, String> {
+        // A script passes an empty value when its variable is missing.
+        let has_empty_key_file = self.archive.encryption_key_file.as_deref() == Some("");
+        let common = self.archive.into_backup()?;
+        if has_empty_key_file && !self.allow_unencrypted {
+            return Err(
+                "--encryption-key-file is empty: give the file, or --allow-unencrypted".to_owned(),
+            );
+        }
+        Ok(Backup {
+            allow_unencrypted: self.allow_unencrypted,
+            all_members: self.cluster,
+            scratch_dir: self.scratch.scratch_dir.and_then(non_empty_path),
+            ..common
+        })
+    }
+}
+
+impl ReaderArgs {
+    fn into_backup(self) -> Result<Backup, String> {
+        let common = self.archive.into_backup()?;
+        Ok(Backup {
+            json: self.format.is_json()?,
+            scratch_dir: self.scratch.scratch_dir.and_then(non_empty_path),
+            ..common
+        })
+    }
+}
+
+impl FormatArgs {
+    fn is_json(&self) -> Result<bool, String> {
+        let (flag, format) = match &self.output {
+            Some(format) => ("output", format),
+            None => ("write-out", &self.write_out),
+        };
+        match format.as_str() {
+            "" | "simple" => Ok(false),
+            "json" => Ok(true),
+            _ => Err(format!("--{flag} is neither simple nor json")),
+        }
+    }
+}
+
+impl RunArgs {
+    fn into_settings(self) -> Result<BackupRun, String> {
+        if self.base_interval < MIN_BASE_INTERVAL {
+            return Err("--base-interval must be at least 1m".to_owned());
+        }
+        let listen = match self.listen_metrics_url.as_deref() {
+            None | Some("") => None,
+            Some(text) => Some(
+                Url::parse(text)
+                    .ok()
+                    .filter(|url| url.scheme() == "http" && url.port().is_some())
+                    .ok_or("--listen-metrics-url must have the form http://127.0.0.1:2382")?,
+            ),
+        };
+
+        let counts = [
+            self.keep_last,
+            self.keep_hourly,
+            self.keep_daily,
+            self.keep_weekly,
+            self.keep_monthly,
+        ];
+        Ok(BackupRun {
+            base_interval: self.base_interval,
+            keep: self.keep,
+            keep_bases: counts.map(|count| count.try_into().unwrap_or(usize::MAX)),
+            verify: self.verify,
+            scrub_interval: self.scrub_interval,
+            listen,
+        })
+    }
+}
+
+impl RestoreArgs {
+    fn into_settings(self) -> Result<BackupRestore, String> {
+        let to = given_or_newest("to", self.to)?;
+        let history = given_or_newest("history", self.history)?;
+
+        let snapshot = self.snapshot.and_then(non_empty_path);
+        let data_dir = self.data_dir.and_then(non_empty_path);
+        let output = match (snapshot, data_dir) {
+            (Some(snapshot), None) => RestoreOutput::Snapshot(snapshot),
+            (None, Some(data_dir)) => RestoreOutput::Member {
+                data_dir,
+                wal_dir: self.wal_dir.and_then(non_empty_path),
+                name: self.name,
+                initial_cluster: parse_members(&self.initial_cluster)
+                    .map_err(|error| error.to_string())?,
+                token: self.initial_cluster_token,
+                cluster_uid: self.cluster_uid,
+            },
+            (None, None) => {
+                return Err(
+                    "specify what to create: --data-dir for a member, or --snapshot for a file"
+                        .to_owned(),
+                );
+            }
+            (Some(_), Some(_)) => {
+                return Err("--data-dir and --snapshot are mutually exclusive".to_owned());
+            }
+        };
+
+        Ok(BackupRestore {
+            to,
+            history,
+            keep_users: self.keep_users,
+            output,
+        })
+    }
+}
+
+/// The value of `--to` or `--history`; empty, which means the newest, without the flag. An empty value is refused,
+/// because an unset variable in a script must not select the newest.
+fn given_or_newest(flag: &str, value: Option<String>) -> Result<String, String> {
+    if value.as_deref() == Some("") {
+        return Err(format!(
+            "--{flag} is empty: give a value, or leave the flag out for the newest"
         ));
     }
-    let task = match command.name {
-        "run" => {
-            let base_interval = command.duration(&values, "base-interval");
-            if base_interval < MIN_BASE_INTERVAL {
-                return invalid("--base-interval must be at least 1m");
-            }
-            if text("keep").starts_with('-') {
-                return invalid("--keep is negative: give a time such as 336h");
-            }
-            let listen = match text("listen-metrics-url").as_str() {
-                "" => None,
-                url => match Url::parse(url) {
-                    Ok(url) if url.scheme() == "http" && url.port().is_some() => Some(url),
-                    _ => {
-                        return invalid(
-                            "--listen-metrics-url must have the form http://127.0.0.1:2382",
-                        );
-                    }
-                },
-            };
-            let counts = ["last", "hourly", "daily", "weekly", "monthly"];
-            let count = |name| command.get_integer(&values, &format!("keep-{name}"));
-            let run = BackupRun {
-                base_interval,
-                keep: command.duration(&values, "keep"),
-                keep_bases: counts.map(|name| count(name).try_into().unwrap_or(usize::MAX)),
-                verify: command.get_bool(&values, "verify"),
-                scrub_interval: command.duration(&values, "scrub-interval"),
-                listen,
-            };
-            BackupTask::Run(Client::of(command, &values, env)?, Box::new(run))
-        }
-        "now" => BackupTask::Now(Client::of(command, &values, env)?),
-        "list" => BackupTask::List,
-        "verify" => BackupTask::Verify {
-            history: text("history"),
-            all: command.get_bool(&values, "all"),
-        },
-        "log" if text("key").is_empty() => return invalid("--key is missing"),
-        "log" => BackupTask::Log {
-            key: text("key"),
-            history: text("history"),
-        },
-        _ => {
-            let output = match (path("snapshot"), path("data-dir")) {
-                (Some(snapshot), None) => RestoreOutput::Snapshot(snapshot),
-                (None, Some(data_dir)) => RestoreOutput::Member {
-                    data_dir,
-                    wal_dir: path("wal-dir"),
-                    name: text("name"),
-                    initial_cluster: crate::initial_cluster(&text("initial-cluster"))
-                        .map_err(|error| refused(&error.to_string()))?,
-                    token: text("initial-cluster-token"),
-                    cluster_uid: values.is_set("cluster-uid").then(|| text("cluster-uid")),
-                },
-                (None, None) => {
-                    return invalid(
-                        "specify what to create: --data-dir for a member, or --snapshot for a file",
-                    );
-                }
-                (Some(_), Some(_)) => {
-                    return invalid("--data-dir and --snapshot are mutually exclusive");
-                }
-            };
-            BackupTask::Restore(Box::new(BackupRestore {
-                to: text("to"),
-                history: text("history"),
-                keep_users: command.get_bool(&values, "keep-users"),
-                output,
-            }))
-        }
-    };
-    Ok(Command::Backup(Box::new(Backup {
-        archive,
-        key_file: path("encryption-key-file"),
-        former_key_files: former_key_files.into_iter().map(PathBuf::from).collect(),
-        allow_unencrypted,
-        scratch_dir: path("scratch-dir"),
-        json,
-        result_file: path("result-file"),
-        all_members: command.get_bool(&values, "cluster"),
-        task,
-    })))
+    Ok(value.unwrap_or_default())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Error;
 
     fn run(args: &[&str], env: &[(&str, &str)]) -> Result<Command, Error> {
-        let args: Vec<String> = args.iter().map(|&arg| arg.to_owned()).collect();
-        let env = env.iter();
-        let env = env.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        parse(&args, &env.collect())
+        crate::tests::run(&[&[BACKUP], args].concat(), env, "")
     }
 
     fn client(args: &[&str], env: &[(&str, &str)]) -> Client {
@@ -547,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_reached_as_by_etcdctl() {
+    fn client_flags_override_etcdctl_variables() {
         let plain = client(&[], &[]);
         assert_eq!(plain.endpoints, ["127.0.0.1:2379"]);
         assert_eq!(
@@ -570,12 +579,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_too_much_is_said() {
-        for (args, part) in [
+    fn missing_or_invalid_flags_are_refused() {
+        for (args, expected) in [
             (&["now"][..], "--archive"),
             (&["later", "--archive=/a"], "no command"),
             (&["list", "--archive=/a", "more"], "unexpected argument"),
             (&["list", "--archive=/a", "-w", "yaml"], "--write-out"),
+            (&["list", "--cluster"], "unknown flag: --cluster"),
             (&["log", "--archive=/a"], "--key"),
             (
                 &["now", "--archive=/a", "--encryption-key-file="],
@@ -612,13 +622,53 @@ mod tests {
             ),
         ] {
             match run(args, &[]) {
-                Err(Error::Command(text)) => assert!(text.contains(part), "{args:?}: {text}"),
+                Err(Error::Command(text)) => assert!(text.contains(expected), "{args:?}: {text}"),
                 other => panic!("{args:?}: {other:?}"),
             }
         }
+    }
+
+    #[test]
+    fn help_is_printed_without_required_flags() {
         for args in [&[][..], &["--help"], &["help"], &["restore", "--help"]] {
-            assert!(matches!(run(args, &[]), Ok(Command::Say(_))), "{args:?}");
+            assert!(matches!(run(args, &[]), Ok(Command::Print(_))), "{args:?}");
         }
+    }
+
+    #[test]
+    fn help_and_errors_hide_secrets() {
+        let env = [("ETCDCTL_PASSWORD", "secret"), ("ETCDCTL_USER", "a:secret")];
+        for flag in ["--help", "--pasword=secret", "--dial-timeout=x"] {
+            let outcome = run(&["now", "--user=a:secret", flag], &env);
+            assert!(!format!("{outcome:?}").contains("secret"), "{outcome:?}");
+        }
+    }
+
+    #[test]
+    fn flags_follow_go_syntax() {
+        let line = "run --archive=first --archive -a --verify=F --cluster --allow-unencrypted=false --help=false \
+                    --keep 1h30m --keep-daily=0x10 --scratch-dir= --endpoints=a:1,b:2 --endpoints c:3 \
+                    --former-encryption-key-file=x,y --former-encryption-key-file=z --insecure-transport=0 --";
+        let args: Vec<&str> = line.split(' ').collect();
+        let Ok(Command::Backup(backup)) = run(&args, &[]) else {
+            panic!("{:?}", run(&args, &[]))
+        };
+        assert_eq!(backup.archive, "-a");
+        assert!(backup.all_members && !backup.allow_unencrypted);
+        assert_eq!(backup.scratch_dir, None);
+        assert_eq!(backup.former_key_files, ["x,y", "z"].map(PathBuf::from));
+
+        let BackupTask::Run(client, settings) = backup.task else {
+            panic!("{:?}", backup.task)
+        };
+        assert_eq!(client.endpoints, ["a:1", "b:2", "c:3"]);
+        assert!(client.secure && !settings.verify);
+        assert_eq!(settings.keep, Duration::from_secs(90 * 60));
+        assert_eq!(settings.keep_bases, [0, 0, 16, 0, 0]);
+    }
+
+    #[test]
+    fn shorthand_takes_attached_value() {
         let json = run(&["list", "--archive=/a", "-wjson"], &[]).unwrap();
         let Command::Backup(backup) = json else {
             panic!("{json:?}")

@@ -1,15 +1,18 @@
 //! The connection flags of sub-commands: those of etcdctl, with its environment variables.
 
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use crate::{
-    Error, KeyPair,
-    pflags::{PCommand, PFlag, PValues, ValueType},
+    Environment, Error, KeyPair, clap_parser,
+    pflags::{
+        FlagSpec, Matches, ValueType, bool_flag, duration_flag, flag, int_flag, text_flag,
+        to_global_args,
+    },
     values,
 };
 
 /// The prefix of the environment variables.
-const VARIABLE: &str = "ETCDCTL_";
+const VARIABLE_PREFIX: &str = "ETCDCTL_";
 
 /// How a command connects to the members of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,136 +64,102 @@ impl std::fmt::Debug for Credentials {
 }
 
 /// etcdctl's global flags, for every command that connects to members. Each command has its own `--write-out`.
-pub(crate) const CLIENT_FLAGS: &[PFlag] = &[
-    PFlag::new(
+pub(crate) const CLIENT_FLAGS: &[FlagSpec] = &[
+    text_flag(
         "auth-jwt-token",
-        ValueType::Text,
-        "",
         "token used for authentication instead of --user and --password",
     ),
-    PFlag::new(
+    text_flag(
         "cacert",
-        ValueType::Text,
-        "",
         "verify certificates of TLS-enabled secure servers using this CA bundle",
     ),
-    PFlag::new(
+    text_flag(
         "cert",
-        ValueType::Text,
-        "",
         "identify secure client using this TLS certificate file",
     ),
-    PFlag::new(
+    duration_flag(
         "command-timeout",
-        ValueType::Duration,
-        "5s",
         "timeout for short running command (excluding dial timeout)",
-    ),
-    PFlag::new("debug", ValueType::Bool, "false", NO_EFFECT),
-    PFlag::new(
-        "dial-timeout",
-        ValueType::Duration,
-        "2s",
-        "dial timeout for client connections",
-    ),
-    PFlag::new(
+    )
+    .with_default("5s"),
+    bool_flag("debug", NO_EFFECT),
+    duration_flag("dial-timeout", "dial timeout for client connections").with_default("2s"),
+    text_flag(
         "discovery-srv",
-        ValueType::Text,
-        "",
         "SRV records are not looked up: give --endpoints",
     )
     .with_shorthand('d'),
-    PFlag::new("discovery-srv-name", ValueType::Text, "", NO_EFFECT),
-    PFlag::new(
-        "endpoints",
-        ValueType::Texts,
-        "127.0.0.1:2379",
-        "gRPC endpoints",
-    ),
-    PFlag::new(
+    text_flag("discovery-srv-name", NO_EFFECT),
+    flag("endpoints", ValueType::List, "gRPC endpoints").with_default("127.0.0.1:2379"),
+    bool_flag(
         "hex",
-        ValueType::Bool,
-        "false",
         "get, put, del and watch print keys and values in hexadecimal",
     ),
-    PFlag::new("insecure-discovery", ValueType::Bool, "true", NO_EFFECT),
-    PFlag::new(
+    bool_flag("insecure-discovery", NO_EFFECT).with_default("true"),
+    bool_flag(
         "insecure-skip-tls-verify",
-        ValueType::Bool,
-        "false",
         "skip server certificate verification (CAUTION: this option should be enabled only for testing purposes)",
     ),
-    PFlag::new(
+    bool_flag(
         "insecure-transport",
-        ValueType::Bool,
-        "true",
         "if false, use TLS for endpoints without a scheme, also without --cacert or --cert",
-    ),
-    PFlag::new(
+    )
+    .with_default("true"),
+    duration_flag(
         "keepalive-time",
-        ValueType::Duration,
-        "10s",
         "keepalive time for client connections; at least 10s",
-    ),
-    PFlag::new(
+    )
+    .with_default("10s"),
+    duration_flag(
         "keepalive-timeout",
-        ValueType::Duration,
-        "10s",
         "keepalive timeout for client connections",
-    ),
-    PFlag::new(
-        "key",
-        ValueType::Text,
-        "",
-        "identify secure client using this TLS key file",
-    ),
-    PFlag::new("max-recv-bytes", ValueType::Int, "0", NO_EFFECT),
-    PFlag::new("max-request-bytes", ValueType::Int, "0", NO_EFFECT),
-    PFlag::new(
+    )
+    .with_default("10s"),
+    text_flag("key", "identify secure client using this TLS key file"),
+    int_flag("max-recv-bytes", NO_EFFECT),
+    int_flag("max-request-bytes", NO_EFFECT),
+    text_flag(
         "password",
-        ValueType::Text,
-        "",
         "password for authentication; with it, all of --user is the name",
     ),
-    PFlag::new(
-        "user",
-        ValueType::Text,
-        "",
-        "username[:password] for authentication",
-    ),
+    text_flag("user", "username[:password] for authentication"),
 ];
 
 /// The help text of a flag that only etcd's tools need.
 pub(crate) const NO_EFFECT: &str = "accepted for compatibility; no effect in Cairn";
 
+/// The [`CLIENT_FLAGS`], for a command that clap parses.
+pub(crate) fn clap_args() -> impl Iterator<Item = clap::Arg> {
+    to_global_args(CLIENT_FLAGS)
+}
+
 /// The flags of a command, with etcdctl's environment variables as the fallback.
 pub(crate) struct ClientSettings<'a> {
-    pub command: &'a PCommand,
-    pub values: &'a PValues,
-    pub env: &'a BTreeMap<String, String>,
+    pub matches: &'a Matches,
+    pub env: &'a Environment,
 }
 
 impl ClientSettings<'_> {
+    /// The variable of a flag that the command line does not set.
     fn variable(&self, name: &str) -> Option<&String> {
-        let variable = format!("{VARIABLE}{}", name.to_uppercase().replace('-', "_"));
+        let variable = format!("{VARIABLE_PREFIX}{}", name.to_uppercase().replace('-', "_"));
         self.env
             .get(&variable)
-            .filter(|_| !self.values.is_set(name))
+            .filter(|_| !self.matches.is_set(name))
     }
 
     /// Whether the flag or its variable is set. As in etcdctl, an empty variable is not.
     pub fn is_set(&self, name: &str) -> bool {
-        self.values.is_set(name) || self.variable(name).is_some_and(|value| !value.is_empty())
+        self.matches.is_set(name) || self.variable(name).is_some_and(|value| !value.is_empty())
     }
 
     pub fn text(&self, name: &str) -> String {
         let variable = self.variable(name).filter(|value| !value.is_empty());
-        variable.map_or_else(|| self.command.text(self.values, name), String::clone)
+        variable.map_or_else(|| self.matches.text(name), String::clone)
     }
 
     fn path(&self, name: &str) -> Option<PathBuf> {
-        let text = self.text(name);
-        (!text.is_empty()).then(|| PathBuf::from(text))
+        values::non_empty_path(self.text(name))
     }
 
     pub fn boolean(&self, name: &str) -> Result<bool, String> {
@@ -199,7 +168,7 @@ impl ClientSettings<'_> {
     }
 
     fn duration(&self, name: &str) -> Result<Duration, String> {
-        values::duration(&self.text(name))
+        values::parse_duration(&self.text(name))
             .ok_or_else(|| format!("--{name} must be a duration such as 5s"))
     }
 
@@ -219,10 +188,13 @@ impl ClientSettings<'_> {
         }
         let given = match self.variable("endpoints") {
             Some(endpoints) => endpoints.split(',').map(str::to_owned).collect(),
-            None => self.command.get_list(self.values, "endpoints"),
+            None => self.matches.list("endpoints"),
         };
-        let endpoints = given.iter().map(|endpoint| endpoint.trim().to_owned());
-        let endpoints: Vec<String> = endpoints.filter(|endpoint| !endpoint.is_empty()).collect();
+        let endpoints: Vec<String> = given
+            .iter()
+            .map(|endpoint| endpoint.trim().to_owned())
+            .filter(|endpoint| !endpoint.is_empty())
+            .collect();
         if endpoints.is_empty() {
             return Err("--endpoints is empty: give at least one member".to_owned());
         }
@@ -232,7 +204,7 @@ impl ClientSettings<'_> {
     fn credentials(&self) -> Result<Option<Credentials>, String> {
         let token = self.text("auth-jwt-token").trim().to_owned();
         // As in etcdctl a token wins over a user, but a variable does not win over a flag.
-        let is_overridden = self.values.is_set("user") && !self.values.is_set("auth-jwt-token");
+        let is_overridden = self.matches.is_set("user") && !self.matches.is_set("auth-jwt-token");
         if !token.is_empty() && !is_overridden {
             if !token.chars().all(|c| c.is_ascii_graphic()) {
                 return Err(
@@ -242,7 +214,8 @@ impl ClientSettings<'_> {
             return Ok(Some(Credentials::Token(token)));
         }
 
-        let (user, password) = (self.text("user"), self.text("password"));
+        let user = self.text("user");
+        let password = self.text("password");
         let (name, password) = match (user.as_str(), password.as_str()) {
             ("", "") => return Ok(None),
             ("", _) => return Err("--password needs --user".to_owned()),
@@ -250,7 +223,7 @@ impl ClientSettings<'_> {
                 "--user needs a password: give --user NAME:PASSWORD, or set ETCDCTL_PASSWORD",
             )?,
             // The name may have colons.
-            both => both,
+            (user, password) => (user, password),
         };
         Ok(Some(Credentials::Password {
             name: name.to_owned(),
@@ -283,35 +256,56 @@ impl ClientSettings<'_> {
 }
 
 impl Client {
-    /// Reads the [`CLIENT_FLAGS`] of `command`, with environment variables as the fallback.
-    ///
-    /// # Errors
-    /// Settings that are invalid or conflict.
-    pub(crate) fn of(
-        command: &PCommand,
-        values: &PValues,
-        env: &BTreeMap<String, String>,
-    ) -> Result<Self, Error> {
-        let client = ClientSettings {
-            command,
-            values,
+    /// Reads the [`CLIENT_FLAGS`], with environment variables as the fallback.
+    pub(crate) fn from_pflags(matches: &Matches, env: &Environment) -> Result<Self, Error> {
+        ClientSettings { matches, env }
+            .client()
+            .map_err(|problem| Error::Command(format!("Error: {problem}")))
+    }
+
+    /// Like [`Client::from_pflags`], for a command with [`clap_args`].
+    pub(crate) fn from_clap(parsed: &clap::ArgMatches, env: &Environment) -> Result<Self, String> {
+        let mut matches = Matches::new(CLIENT_FLAGS);
+        for flag in CLIENT_FLAGS
+            .iter()
+            .filter(|flag| clap_parser::is_set(parsed, flag.name))
+        {
+            for value in parsed.get_raw(flag.name).into_iter().flatten() {
+                matches.set(flag, value.to_string_lossy().into_owned());
+            }
+        }
+        ClientSettings {
+            matches: &matches,
             env,
         }
-        .client();
-        client.map_err(|problem| Error::Command(format!("Error: {problem}")))
+        .client()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Command;
 
+    /// Parses client flags with clap and with pflags, which must agree. The names in `env` have no prefix.
     fn client(line: &str, env: &[(&str, &str)]) -> Result<Client, Error> {
-        let command = &crate::usage::COMMAND;
-        let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        let env = env.iter();
-        let env = env.map(|(name, value)| (format!("{VARIABLE}{name}"), (*value).to_owned()));
-        Client::of(command, &command.parse(&args)?.unwrap(), &env.collect())
+        let parse = |command: &str| {
+            let args = [command]
+                .into_iter()
+                .chain(line.split_whitespace())
+                .map(str::to_owned);
+            let env = env
+                .iter()
+                .map(|(name, value)| (format!("{VARIABLE_PREFIX}{name}"), (*value).to_owned()));
+            crate::parse(args, env, |_| unreachable!("no file")).map(|command| match command {
+                Command::Usage { client, .. } => *client,
+                Command::Keys(keys) => keys.client,
+                other => panic!("{other:?}"),
+            })
+        };
+        let client = parse("usage");
+        assert_eq!(client.clone().ok(), parse("get").ok(), "{line}");
+        client
     }
 
     #[test]
@@ -321,7 +315,7 @@ mod tests {
             password: password.to_owned(),
         };
         let token = Credentials::Token("secret".to_owned());
-        let of_token = [("AUTH_JWT_TOKEN", "secret\n")];
+        let token_variable = [("AUTH_JWT_TOKEN", "secret\n")];
         for (line, env, expected) in [
             ("--user=a:b:secret", &[][..], user("a", "b:secret")),
             ("--user=a:b --password=secret", &[], user("a:b", "secret")),
@@ -336,8 +330,8 @@ mod tests {
                 user("a", "b:c"),
             ),
             ("--auth-jwt-token=secret --user=a", &[], token.clone()),
-            ("", &of_token, token.clone()),
-            ("--user=a:secret", &of_token, user("a", "secret")),
+            ("", &token_variable, token.clone()),
+            ("--user=a:secret", &token_variable, user("a", "secret")),
         ] {
             let client = client(line, env).unwrap();
             assert!(!format!("{client:?}").contains("secret"));
@@ -346,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn tls_is_used_where_it_is_asked_for() {
+    fn tls_flags_enable_tls() {
         for (line, secure) in [
             ("", false),
             ("--cacert=c", true),
@@ -357,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_cannot_be_followed_are_refused() {
+    fn invalid_variables_are_refused() {
         for (name, value, expected) in [
             ("DISCOVERY_SRV", "example.test", "--endpoints"),
             ("ENDPOINTS", "", "--endpoints is empty"),

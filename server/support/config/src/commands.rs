@@ -1,23 +1,31 @@
 //! Finds the sub-command in a command line. Flags may stand before it, as they do for etcdctl and etcdutl.
 
 use crate::{
-    CHECK, Command, EXPORT, Error, backup,
+    Command, EarlyExit, Environment, Error, ReadFile,
+    backup::{self, BACKUP},
+    completion::{self, COMMAND_TREE, COMPLETION},
     flags::{self, Kind},
-    grpc_proxy::GRPC_PROXY,
-    keys, mcp,
-    pflags::{HELP, PCommand, PGroup, find_word, is_help_flag, takes_value},
-    snapshot,
+    grpc_proxy::{self, GRPC_PROXY},
+    keys,
+    mcp::{self, MCP},
+    offline::{self, CHECK, EXPORT},
+    pflags::usage_error,
+    server,
+    snapshot::{self, SNAPSHOT},
     spelling::{closest, suggest},
-    tcp_gateway::GATEWAY,
-    usage,
+    tcp_gateway::{self, GATEWAY},
+    usage::{self, USAGE},
 };
 
+/// The command that prints the help of another one.
+const HELP: &str = "help";
 /// The same as `--version`.
 pub(crate) const VERSION: &str = "version";
 
-const NAMES: [&str; 14] = [
-    backup::BACKUP,
+const NAMES: [&str; 15] = [
+    BACKUP,
     CHECK,
+    COMPLETION,
     keys::DEL,
     keys::GET,
     keys::PUT,
@@ -26,38 +34,69 @@ const NAMES: [&str; 14] = [
     GATEWAY,
     GRPC_PROXY,
     HELP,
-    mcp::MCP,
-    snapshot::SNAPSHOT,
-    usage::USAGE,
+    MCP,
+    SNAPSHOT,
+    USAGE,
     VERSION,
 ];
-const GROUPS: [PGroup; 2] = [snapshot::COMMANDS, backup::COMMANDS];
+
+/// Passes the arguments to the parser of their sub-command, or to the server's.
+pub(crate) fn dispatch(
+    mut args: Vec<String>,
+    env: &Environment,
+    read_file: impl ReadFile,
+) -> Result<Command, EarlyExit> {
+    let name = take_name(&mut args)?;
+    if let Some(command) = keys::COMMANDS
+        .iter()
+        .find(|command| Some(command.name) == name)
+    {
+        return keys::parse(command, &args, env);
+    }
+    match name {
+        Some(BACKUP) => backup::parse(args, env),
+        Some(CHECK) => offline::parse_check(args, env, read_file),
+        Some(COMPLETION) => completion::parse(args),
+        Some(EXPORT) => offline::parse_export(args, env, read_file),
+        Some(GATEWAY) => tcp_gateway::parse(&args),
+        Some(GRPC_PROXY) => grpc_proxy::parse(&args),
+        Some(MCP) => mcp::parse(args, env),
+        Some(SNAPSHOT) => snapshot::parse(args, env),
+        Some(USAGE) => usage::parse(args, env),
+        Some(VERSION) => {
+            args.insert(0, "--version".to_owned());
+            Ok(server::parse(args, env, read_file)?)
+        }
+        _ => Ok(server::parse(args, env, read_file)?),
+    }
+}
 
 /// Removes the name of the sub-command from the arguments. `help COMMAND` becomes `COMMAND --help`. `None` means a
 /// server.
 ///
 /// # Errors
 /// A word that is meant as a command and is none.
-pub(crate) fn take_name(args: &mut Vec<String>) -> Result<Option<&'static str>, Error> {
+fn take_name(args: &mut Vec<String>) -> Result<Option<&'static str>, Error> {
     let mut wants_help = false;
     let mut found = None;
-    while let Some(at) = find_word(args, &NAMES, flag_takes_value) {
-        match NAMES.into_iter().find(|name| *name == args[at]) {
+    while let Some(index) = find_positional(args, &NAMES, any_command_takes_value) {
+        match NAMES.into_iter().find(|name| *name == args[index]) {
             Some(HELP) => {
                 wants_help = true;
-                args.remove(at);
+                args.remove(index);
             }
             Some(name) => {
                 found = Some(name);
-                args.remove(at);
+                args.remove(index);
                 break;
             }
             None => {
-                refuse_typo(&args[at], at == 0)?;
+                refuse_typo(&args[index], index == 0)?;
                 break;
             }
         }
     }
+
     if wants_help {
         // A flag could take the next one as its value, and the command would run.
         args.retain(|arg| !arg.starts_with('-'));
@@ -66,52 +105,115 @@ pub(crate) fn take_name(args: &mut Vec<String>) -> Result<Option<&'static str>, 
     Ok(found)
 }
 
-/// Whether a flag of the server or of any sub-command is followed by its value. `None` for an unknown flag.
-fn flag_takes_value(arg: &str) -> Option<bool> {
+/// Removes the name of one of `group`'s commands from the arguments after the group's name, and returns it. `usage` is
+/// the group's help.
+pub(crate) fn take_subcommand(
+    group: &clap::Command,
+    usage: &str,
+    args: &mut Vec<String>,
+) -> Result<String, EarlyExit> {
+    if args.first().is_some_and(|word| word == HELP) {
+        "--help".clone_into(&mut args[0]);
+    }
+
+    let path = format!("cairn {}", group.get_name());
+    let names: Vec<&str> = group
+        .get_subcommands()
+        .map(clap::Command::get_name)
+        .collect();
+    let Some(index) = find_positional(args, &names, |arg| takes_value(group, arg)) else {
+        if args.is_empty() || args.iter().any(|arg| is_help_flag(arg)) {
+            return Err(EarlyExit::Help(usage.to_owned()));
+        }
+        return Err(usage_error(&format!("{path} needs a command"), usage));
+    };
+
+    let word = args.remove(index);
+    if !names.contains(&word.as_str()) {
+        let hint = suggest(closest(&word, names).map(|name| format!("{path} {name}")));
+        return Err(usage_error(
+            &format!("{path} has no command {word:?}{hint}"),
+            usage,
+        ));
+    }
+    Ok(word)
+}
+
+/// Whether an argument asks for help.
+pub(crate) fn is_help_flag(arg: &str) -> bool {
+    matches!(arg, "-h" | "-help" | "--help")
+}
+
+/// The index of the first argument that is neither a flag nor the value of one. A word after an unknown flag counts as
+/// its value unless it is one of `commands`, so that the error is about the flag.
+fn find_positional(
+    args: &[String],
+    commands: &[&str],
+    takes_value: impl Fn(&str) -> Option<bool>,
+) -> Option<usize> {
+    let mut index = 0;
+    loop {
+        let arg = args.get(index).filter(|arg| *arg != "--")?;
+        if !arg.starts_with('-') {
+            return Some(index);
+        }
+        let next = args.get(index + 1)?;
+        let is_value = || !next.starts_with('-') && !commands.contains(&next.as_str());
+        let has_value = !arg.contains('=') && takes_value(arg).unwrap_or_else(is_value);
+        index += 1 + usize::from(has_value);
+    }
+}
+
+/// Like [`takes_value`], for the flags of the server and of all sub-commands.
+fn any_command_takes_value(arg: &str) -> Option<bool> {
+    // The server's flags may also have a single dash.
     let name = arg.trim_start_matches('-');
-    let of_server = flags::find(name).map(|flag| flag.kind != Kind::Bool);
-    let commands = GROUPS.iter().flat_map(|group| group.commands);
-    let commands = commands
-        .chain([&mcp::COMMAND, &usage::COMMAND])
-        .chain(&keys::COMMANDS);
-    of_server
-        .or((name == "config-file").then_some(true))
-        .or_else(|| takes_value(commands.flat_map(PCommand::all_flags), arg))
+    match flags::find(name) {
+        Some(flag) => Some(flag.kind != Kind::Bool),
+        None if name == "config-file" => Some(true),
+        None => COMMAND_TREE
+            .get_subcommands()
+            // These two find their `start` by etcd's rules, which ignore the types of flags.
+            .filter(|command| ![GATEWAY, GRPC_PROXY].contains(&command.get_name()))
+            .find_map(|command| takes_value(command, arg)),
+    }
+}
+
+/// Whether `arg`, such as `--user` or `-w`, is followed by its value. `None` if neither `command` nor one of its
+/// sub-commands has this flag.
+fn takes_value(command: &clap::Command, arg: &str) -> Option<bool> {
+    let is_named = |flag: &&clap::Arg| match arg.strip_prefix("--") {
+        Some(name) => flag.get_long() == Some(name),
+        None => flag
+            .get_short()
+            .is_some_and(|letter| arg.chars().eq(['-', letter])),
+    };
+    match command.get_arguments().find(is_named) {
+        Some(flag) => Some(flag.get_action().takes_values()),
+        None => command
+            .get_subcommands()
+            .find_map(|command| takes_value(command, arg)),
+    }
 }
 
 /// Refuses a word that is not a command. Among flags it may be a stray value instead, which the server reports as etcd
 /// does.
 fn refuse_typo(word: &str, is_first: bool) -> Result<(), Error> {
-    let groups = GROUPS.iter();
-    let groups = groups.filter(|group| group.commands.iter().any(|command| command.name == word));
-    let mut meant: Vec<String> = groups
-        .map(|group| format!("cairn {} {word}", group.name))
+    let mut suggestions: Vec<String> = [SNAPSHOT, BACKUP]
+        .into_iter()
+        .filter_map(|name| COMMAND_TREE.find_subcommand(name))
+        .filter(|group| group.find_subcommand(word).is_some())
+        .map(|group| format!("cairn {} {word}", group.get_name()))
         .collect();
-    if meant.is_empty() {
-        meant.extend(closest(word, NAMES).map(|name| format!("cairn {name}")));
+    if suggestions.is_empty() {
+        suggestions.extend(closest(word, NAMES).map(|name| format!("cairn {name}")));
     }
-    if meant.is_empty() && !is_first {
+    if suggestions.is_empty() && !is_first {
         return Ok(());
     }
     Err(Error::Command(format!(
         "Error: {word:?} is not a valid flag or command{}\nSee 'cairn help'.",
-        suggest(meant)
-    )))
-}
-
-/// The help of `export` or `check`, if the arguments ask for it. These two take the flags of the server.
-pub(crate) fn help_of(name: &str, args: &[String]) -> Option<Command> {
-    if !args.iter().any(|arg| is_help_flag(arg)) {
-        return None;
-    }
-    let general = crate::help();
-    let start = format!("  cairn {name} ");
-    let section = general
-        .split("\n\n")
-        .find(|part| part.starts_with(&start))?;
-    Some(Command::Say(format!(
-        "Usage:\n\n{section}\n\nThe data is located as for a server: by flags, environment variables or --config-file. \
-         See 'cairn help'.\n"
+        suggest(suggestions)
     )))
 }
 
@@ -137,24 +239,25 @@ mod tests {
             ("--data-dir backup --endpoints a:1", "snapshot restore f"),
             ("--skip-hash-check", "snapshot restore f"),
             ("--archive list --cluster", "backup now"),
+            ("--key now -ojson --archive a", "backup log"),
             ("--endpoints a:1", "usage"),
             ("--lease get --hex -w json", "put k v"),
             ("--prefix p/ --allow-delete", "mcp"),
             ("-w json --data-dir d", "check"),
         ] {
-            let behind = parse(&format!("{command} {flags}")).unwrap();
+            let expected = parse(&format!("{command} {flags}")).unwrap();
             let (first, rest) = command.split_once(' ').unwrap_or((command, ""));
             for line in [
                 format!("{flags} {command}"),
                 format!("{first} {flags} {rest}"),
             ] {
-                assert_eq!(parse(&line).as_ref(), Ok(&behind), "{line}");
+                assert_eq!(parse(&line).as_ref(), Ok(&expected), "{line}");
             }
         }
     }
 
     #[test]
-    fn the_value_of_a_flag_is_no_command() {
+    fn flag_value_is_not_a_command() {
         for name in NAMES {
             let parsed = parse(&format!("--name {name} -data-dir {name}"));
             assert!(matches!(parsed, Ok(Command::Run(_))), "{parsed:?}");
@@ -163,22 +266,30 @@ mod tests {
 
     #[test]
     fn every_command_has_its_own_help() {
-        let commands = GROUPS.iter().flat_map(|group| group.commands);
-        let commands = commands.map(|command| format!("{} {}", command.group, command.name));
-        let names = NAMES
+        let nested = [SNAPSHOT, BACKUP].into_iter().flat_map(|group| {
+            let commands = COMMAND_TREE
+                .find_subcommand(group)
+                .unwrap()
+                .get_subcommands();
+            commands.map(move |command| format!("{group} {}", command.get_name()))
+        });
+        let top_level = NAMES
             .into_iter()
-            .filter(|name| ![HELP, VERSION].contains(name));
-        for command in names.map(str::to_owned).chain(commands) {
+            .filter(|name| ![HELP, VERSION].contains(name))
+            .map(str::to_owned);
+        for command in top_level.chain(nested) {
             let help = parse(&format!("{command} --help"));
             let usage = format!("  cairn {command} ");
             assert!(
-                matches!(&help, Ok(Command::Say(text)) if text.contains(&usage)),
+                matches!(&help, Ok(Command::Print(text)) if text.contains(&usage)),
                 "{help:?}"
             );
             assert_eq!(parse(&format!("{command} -h")), help);
             assert_eq!(parse(&format!("help {command}")), help);
         }
+
         assert_eq!(parse("backup help now"), parse("backup now -h"));
+        assert_eq!(parse("help mcp --endpoints a:1"), parse("mcp -h"));
         for line in [
             "help",
             "help help",
@@ -192,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_typo_gets_a_suggestion() {
+    fn typo_gets_a_suggestion() {
         for (line, expected) in [
             ("snapshto save f", "mean 'cairn snapshot'?"),
             ("--endpoints a:1 snap save f", "mean 'cairn snapshot'?"),

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::{Error, values};
+use crate::{Error, FlagValues, values};
 
 const RETENTION: &str = "auto-compaction-retention";
+const SECONDS_PER_HOUR: i64 = 3600;
 
 /// How much history auto-compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,9 +17,13 @@ pub enum AutoCompaction {
 }
 
 impl AutoCompaction {
+    pub(crate) fn from_flags(flags: &FlagValues<'_>) -> Result<Option<Self>, Error> {
+        Self::parse(&flags.text("auto-compaction-mode"), &flags.text(RETENTION))
+    }
+
     /// `None` keeps everything. A bare number counts hours or revisions. As in etcd, a duration in revision mode counts
     /// as its number of nanoseconds.
-    pub(crate) fn of(mode: &str, retention: &str) -> Result<Option<Self>, Error> {
+    fn parse(mode: &str, retention: &str) -> Result<Option<Self>, Error> {
         let too_long = || Error::Invalid(format!("--{RETENTION}[{retention}] is out of range"));
         let by_revision = match mode {
             "periodic" => false,
@@ -32,14 +37,15 @@ impl AutoCompaction {
         if retention.is_empty() {
             return Ok(None);
         }
+
         let policy = match retention.parse::<i64>() {
             Ok(revisions @ 0..) if by_revision => Self::Revisions(revisions),
             Ok(hours @ 0..) => {
-                let seconds = hours.checked_mul(3600).ok_or_else(too_long)?;
+                let seconds = hours.checked_mul(SECONDS_PER_HOUR).ok_or_else(too_long)?;
                 Self::Periodic(Duration::from_secs(seconds.unsigned_abs()))
             }
             _ => {
-                let period = values::duration(retention).ok_or_else(|| {
+                let period = values::parse_duration(retention).ok_or_else(|| {
                     Error::Invalid(format!(
                         "error parsing CompactionRetention: time: invalid duration \
                          {retention:?}; give --{RETENTION} a duration as 30m or 12h, or a number"
@@ -53,8 +59,9 @@ impl AutoCompaction {
                 }
             }
         };
-        let nothing = [Self::Periodic(Duration::ZERO), Self::Revisions(0)];
-        Ok((!nothing.contains(&policy)).then_some(policy))
+
+        let disabled = [Self::Periodic(Duration::ZERO), Self::Revisions(0)];
+        Ok((!disabled.contains(&policy)).then_some(policy))
     }
 }
 
@@ -63,34 +70,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retentions_are_read_as_etcd_reads_them() {
-        let of = |mode, retention| AutoCompaction::of(mode, retention).ok();
-        let hours = |n: u64| {
-            Some(Some(AutoCompaction::Periodic(Duration::from_secs(
-                n * 3600,
-            ))))
-        };
-        assert_eq!(of("periodic", "0"), Some(None));
-        assert_eq!(of("revision", "0"), Some(None));
-        assert_eq!(of("periodic", "0s"), Some(None));
-        assert_eq!(of("periodic", ""), Some(None));
-        assert_eq!(of("periodic", "2"), hours(2));
-        assert_eq!(of("periodic", "1h"), hours(1));
-        let minutes = Some(Some(AutoCompaction::Periodic(Duration::from_secs(90))));
-        assert_eq!(of("periodic", "1m30s"), minutes);
-        assert_eq!(
-            of("revision", "1000"),
-            Some(Some(AutoCompaction::Revisions(1000)))
-        );
-        assert_eq!(
-            of("revision", "1us"),
-            Some(Some(AutoCompaction::Revisions(1000)))
-        );
-        for bad in ["-1", "-5m", "day", "9223372036854775807"] {
-            assert_eq!(of("periodic", bad), None, "{bad}");
+    fn retention_parses_as_in_etcd() {
+        let seconds = |seconds| Some(AutoCompaction::Periodic(Duration::from_secs(seconds)));
+        for (mode, retention, expected) in [
+            ("periodic", "0", None),
+            ("revision", "0", None),
+            ("periodic", "0s", None),
+            ("periodic", "", None),
+            ("periodic", "2", seconds(2 * 3600)),
+            ("periodic", "1h", seconds(3600)),
+            ("periodic", "1m30s", seconds(90)),
+            ("revision", "1000", Some(AutoCompaction::Revisions(1000))),
+            ("revision", "1us", Some(AutoCompaction::Revisions(1000))),
+        ] {
+            assert_eq!(AutoCompaction::parse(mode, retention), Ok(expected));
+        }
+
+        for retention in ["-1", "-5m", "day", "9223372036854775807"] {
+            assert!(
+                AutoCompaction::parse("periodic", retention).is_err(),
+                "{retention}"
+            );
         }
         for mode in ["", "never"] {
-            assert_eq!(of(mode, ""), None, "{mode}");
+            assert!(AutoCompaction::parse(mode, "").is_err(), "{mode}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{fmt, path::PathBuf, time::Duration};
 
-use crate::{Error, KeyPair, Values, security};
+use crate::{Error, FlagValues, KeyPair, security};
 
 /// How the initial members are discovered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,65 +63,70 @@ impl fmt::Debug for Secret {
 
 impl Discovery {
     /// Reads the discovery flags; `None` when the flags list the members.
-    pub(crate) fn of(v: &Values<'_>) -> Result<Option<Self>, Error> {
+    pub(crate) fn from_flags(flags: &FlagValues<'_>) -> Result<Option<Self>, Error> {
         let invalid = |problem: &str| Err(Error::Invalid(problem.to_owned()));
-        if v.text("discovery-fallback") == "proxy" {
+        if flags.text("discovery-fallback") == "proxy" {
             return invalid(
                 "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"",
             );
         }
-        let domain = v.text("discovery-srv");
-        let listed = v.set("initial-cluster") && !v.text("initial-cluster").is_empty();
-        let endpoints = v.text("discovery-endpoints");
-        let mut endpoints: Vec<String> = if v.set("discovery-endpoints") {
+
+        let domain = flags.text("discovery-srv");
+        let has_member_list =
+            flags.is_set("initial-cluster") && !flags.text("initial-cluster").is_empty();
+        let endpoints = flags.text("discovery-endpoints");
+        let mut endpoints: Vec<String> = if flags.is_set("discovery-endpoints") {
             endpoints.split(',').map(str::to_owned).collect()
         } else {
             Vec::new()
         };
         endpoints.sort();
         endpoints.dedup();
-        let ways = [listed, !domain.is_empty(), !endpoints.is_empty()];
-        if ways.iter().filter(|&&given| given).count() > 1 {
+
+        let methods = [has_member_list, !domain.is_empty(), !endpoints.is_empty()];
+        if methods.iter().filter(|&&is_used| is_used).count() > 1 {
             return invalid(
                 "multiple discovery or bootstrap flags are set. Choose one of \
                  \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\"",
             );
         }
-        let token = v.text("discovery-token");
+        let token = flags.text("discovery-token");
         if token.is_empty() != endpoints.is_empty() {
             return invalid("both --discovery-token and --discovery-endpoints must be set");
         }
         if endpoints.iter().any(|endpoint| endpoint.trim().is_empty()) {
             return invalid("--discovery-endpoints must not contain empty endpoints");
         }
+
         if !domain.is_empty() {
             return Ok(Some(Self::Srv(Srv {
                 domain,
-                service_name: v.text("discovery-srv-name"),
+                service_name: flags.text("discovery-srv-name"),
             })));
         }
         if endpoints.is_empty() {
             return Ok(None);
         }
+
         let certificate = security::parse_key_pair(
-            v,
+            flags,
             "discovery-cert",
             "discovery-key",
-            security::OptionalFiles::Neither,
+            security::PairKind::Main,
         )?;
         Ok(Some(Self::Registry(Box::new(Registry {
             token,
             endpoints,
-            dial_timeout: v.duration("discovery-dial-timeout"),
-            request_timeout: v.duration("discovery-request-timeout"),
-            keepalive_time: v.duration("discovery-keepalive-time"),
-            keepalive_timeout: v.duration("discovery-keepalive-timeout"),
-            insecure_transport: v.bool("discovery-insecure-transport"),
-            insecure_skip_verify: v.bool("discovery-insecure-skip-tls-verify"),
+            dial_timeout: flags.duration("discovery-dial-timeout"),
+            request_timeout: flags.duration("discovery-request-timeout"),
+            keepalive_time: flags.duration("discovery-keepalive-time"),
+            keepalive_timeout: flags.duration("discovery-keepalive-timeout"),
+            insecure_transport: flags.bool("discovery-insecure-transport"),
+            insecure_skip_verify: flags.bool("discovery-insecure-skip-tls-verify"),
             certificate,
-            ca: v.path("discovery-cacert"),
-            user: v.text("discovery-user"),
-            password: Secret(v.text("discovery-password")),
+            ca: flags.path("discovery-cacert"),
+            user: flags.text("discovery-user"),
+            password: Secret(flags.text("discovery-password")),
         }))))
     }
 }

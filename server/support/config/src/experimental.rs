@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    GATES,
     flags::{
         Effect, Flag,
         Kind::{self, Bool, Duration, Int, Text, Uint},
     },
-    values,
+    gates,
 };
 
 const PREFIX: &str = "experimental-";
@@ -44,27 +43,27 @@ const RENAMED: &[Flag] = &[
 const GATED: &[(Flag, &str)] = &[
     (
         flag("experimental-compact-hash-check-enabled", Bool),
-        values::COMPACT_HASH_CHECK,
+        gates::COMPACT_HASH_CHECK,
     ),
     (
         flag("experimental-enable-lease-checkpoint", Bool),
-        values::LEASE_CHECKPOINT,
+        gates::LEASE_CHECKPOINT,
     ),
     (
         flag("experimental-enable-lease-checkpoint-persist", Bool),
-        values::LEASE_CHECKPOINT_PERSIST,
+        gates::LEASE_CHECKPOINT_PERSIST,
     ),
     (
         flag("experimental-initial-corrupt-check", Bool),
-        values::INITIAL_CORRUPT_CHECK,
+        gates::INITIAL_CORRUPT_CHECK,
     ),
     (
         flag("experimental-stop-grpc-service-on-defrag", Bool),
-        values::STOP_SERVICE_ON_DEFRAG,
+        gates::STOP_SERVICE_ON_DEFRAG,
     ),
     (
         flag("experimental-txn-mode-write-with-shared-buffer", Bool),
-        values::TXN_SHARED_BUFFER,
+        gates::TXN_SHARED_BUFFER,
     ),
 ];
 
@@ -109,12 +108,12 @@ pub(crate) fn replace(given: &mut BTreeMap<&'static str, String>, warnings: &mut
         let Some(value) = given.remove(flag.name) else {
             continue;
         };
-        let gates = given.entry(GATES).or_default();
-        match values::gate_value(gates, gate) {
-            Some(set) => warn(flag.name, &format!("{GATES}={gate}={set}"), true),
+        let lists = given.entry(gates::FLAG).or_default();
+        match gates::value_in(lists, gate) {
+            Some(enabled) => warn(flag.name, &format!("feature-gates={gate}={enabled}"), true),
             None => {
-                warn(flag.name, &format!("{GATES}={gate}={value}"), false);
-                *gates = values::more_gates(gates, &format!("{gate}={value}"));
+                warn(flag.name, &format!("feature-gates={gate}={value}"), false);
+                *lists = gates::append_list(lists, &format!("{gate}={value}"));
             }
         }
     }
@@ -125,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_renamed_flag_has_the_type_of_its_successor() {
+    fn renamed_flag_has_type_of_successor() {
         for flag in RENAMED {
             let new = crate::flags::find(flag.name.strip_prefix(PREFIX).unwrap());
             assert_eq!(new.map(|new| new.kind), Some(flag.kind), "{}", flag.name);

@@ -74,6 +74,7 @@ macro_rules! flags {
     };
 }
 
+// Each row has the name, the type, the default and the effect, then the help text.
 flags! {
     /// All of etcd's flags, in the order of `--help`.
     FLAGS:

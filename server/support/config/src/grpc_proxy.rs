@@ -3,8 +3,10 @@
 use std::{path::PathBuf, time::Duration};
 
 use crate::{
-    Command, Error, KeyPair,
-    pflags::{PCommand, PFlag, PValues, START, ValueType},
+    Command, EarlyExit, Error, KeyPair,
+    pflags::{
+        CommandSpec, Matches, START, ValueType, bool_flag, duration_flag, flag, int_flag, text_flag,
+    },
     security::{TLS12, TLS13},
 };
 
@@ -73,7 +75,7 @@ pub struct ListenTls {
     /// Whether TLS 1.3 is disabled.
     pub max_is_12: bool,
     /// The validity of self-signed certificates, in years.
-    pub self_made_years: u32,
+    pub self_signed_years: u32,
 }
 
 /// The settings for connections to members.
@@ -99,255 +101,176 @@ pub struct Calls {
     pub max_recv_bytes: usize,
 }
 
-/// The sub-command's name.
 pub(crate) const GRPC_PROXY: &str = "grpc-proxy";
 
-const COMMAND: PCommand = PCommand {
+pub(crate) const COMMAND: CommandSpec = CommandSpec {
     group: GRPC_PROXY,
     name: START,
-    words: "",
-    shared: &[],
-    short: "start the grpc proxy",
+    positionals: "",
+    global_flags: &[],
+    summary: "start the grpc proxy",
     flags: &[
-        PFlag::new(
+        text_flag(
             "advertise-client-url",
-            ValueType::Text,
-            "127.0.0.1:23790",
             "advertise address to register (must be reachable by client)",
-        ),
-        PFlag::new(
-            "auto-tls",
-            ValueType::Bool,
-            "false",
-            "proxy TLS using generated certificates",
-        ),
-        PFlag::new(
+        )
+        .with_default("127.0.0.1:23790"),
+        bool_flag("auto-tls", "proxy TLS using generated certificates"),
+        text_flag(
             "cacert",
-            ValueType::Text,
-            "",
             "verify certificates of TLS-enabled secure etcd servers using this CA bundle",
         ),
-        PFlag::new(
+        text_flag(
             "cert",
-            ValueType::Text,
-            "",
             "identify secure connections with etcd servers using this TLS certificate file",
         ),
-        PFlag::new(
+        text_flag(
             "cert-file",
-            ValueType::Text,
-            "",
             "identify secure connections to the proxy using this TLS certificate file",
         ),
-        PFlag::new(
+        text_flag(
             "client-crl-file",
-            ValueType::Text,
-            "",
             "proxy client certificate revocation list file.",
         ),
-        PFlag::new(
-            "data-dir",
-            ValueType::Text,
-            "default.proxy",
-            "Data directory for persistent data",
-        ),
-        PFlag::new(
-            "debug",
-            ValueType::Bool,
-            "false",
-            "Enable debug-level logging for grpc-proxy.",
-        ),
-        PFlag::new(
+        text_flag("data-dir", "Data directory for persistent data").with_default("default.proxy"),
+        bool_flag("debug", "Enable debug-level logging for grpc-proxy."),
+        duration_flag(
             "dial-keepalive-time",
-            ValueType::Duration,
-            "0s",
             "keepalive time for client(grpc-proxy) connections (default 0, disable).",
         ),
-        PFlag::new(
+        duration_flag(
             "dial-keepalive-timeout",
-            ValueType::Duration,
-            "20s",
             "keepalive timeout for client(grpc-proxy) connections (default 20s).",
-        ),
-        PFlag::new(
+        )
+        .with_default("20s"),
+        text_flag(
             "discovery-srv",
-            ValueType::Text,
-            "",
             "domain name to query for SRV records describing cluster endpoints",
         ),
-        PFlag::new(
+        text_flag(
             "discovery-srv-name",
-            ValueType::Text,
-            "",
             "service name to query when using DNS discovery",
         ),
-        PFlag::new(
+        bool_flag(
             "enable-pprof",
-            ValueType::Bool,
-            "false",
             "Enable runtime profiling data via HTTP server. Address is at client URL + \
              \"/debug/pprof/\"",
         ),
-        PFlag::new(
+        flag(
             "endpoints",
-            ValueType::Texts,
-            "127.0.0.1:2379",
+            ValueType::List,
             "comma separated etcd cluster endpoints",
-        ),
-        PFlag::new(
+        )
+        .with_default("127.0.0.1:2379"),
+        duration_flag(
             "endpoints-auto-sync-interval",
-            ValueType::Duration,
-            "0s",
             "etcd endpoints auto sync interval (disabled by default)",
         ),
-        PFlag::new(
+        bool_flag(
             "experimental-enable-grpc-logging",
-            ValueType::Bool,
-            "false",
             "logging all grpc requests and responses",
         ),
-        PFlag::new(
+        text_flag(
             "experimental-leasing-prefix",
-            ValueType::Text,
-            "",
             "leasing metadata prefix for disconnected linearized reads.",
         ),
-        PFlag::new(
+        bool_flag(
             "experimental-serializable-ordering",
-            ValueType::Bool,
-            "false",
             "Ensure serializable reads have monotonically increasing store revisions across \
              endpoints.",
         ),
-        PFlag::new(
+        duration_flag(
             "grpc-keepalive-interval",
-            ValueType::Duration,
-            "2h0m0s",
             "Frequency duration of server-to-client ping to check if a connection is alive (0 to \
              disable).",
-        ),
-        PFlag::new(
+        )
+        .with_default("2h0m0s"),
+        duration_flag(
             "grpc-keepalive-min-time",
-            ValueType::Duration,
-            "5s",
             "Minimum interval duration that a client should wait before pinging proxy.",
-        ),
-        PFlag::new(
+        )
+        .with_default("5s"),
+        duration_flag(
             "grpc-keepalive-timeout",
-            ValueType::Duration,
-            "20s",
             "Additional duration of wait before closing a non-responsive connection (0 to \
              disable).",
-        ),
-        PFlag::new(
-            "insecure-discovery",
-            ValueType::Bool,
-            "false",
-            "accept insecure SRV records",
-        ),
-        PFlag::new(
+        )
+        .with_default("20s"),
+        bool_flag("insecure-discovery", "accept insecure SRV records"),
+        bool_flag(
             "insecure-skip-tls-verify",
-            ValueType::Bool,
-            "false",
             "skip authentication of etcd server TLS certificates (CAUTION: this option should be \
              enabled only for testing purposes)",
         ),
-        PFlag::new(
+        text_flag(
             "key",
-            ValueType::Text,
-            "",
             "identify secure connections with etcd servers using this TLS key file",
         ),
-        PFlag::new(
+        text_flag(
             "key-file",
-            ValueType::Text,
-            "",
             "identify secure connections to the proxy using this TLS key file",
         ),
-        PFlag::new(
-            "listen-addr",
-            ValueType::Text,
-            "127.0.0.1:23790",
-            "listen address",
-        ),
-        PFlag::new(
+        text_flag("listen-addr", "listen address").with_default("127.0.0.1:23790"),
+        flag(
             "listen-cipher-suites",
-            ValueType::Texts,
-            "",
+            ValueType::List,
             "Comma-separated list of supported TLS cipher suites between client/proxy (empty will \
              be auto-populated by Go).",
         ),
-        PFlag::new(
+        flag(
             "max-concurrent-streams",
             ValueType::Uint32,
-            "4294967295",
             "Maximum concurrent streams that each client can open at a time.",
-        ),
-        PFlag::new(
+        )
+        .with_default("4294967295"),
+        int_flag(
             "max-recv-bytes",
-            ValueType::Int,
-            "2147483647",
             "message receive limits in bytes (default value is math.MaxInt32)",
-        ),
-        PFlag::new(
+        )
+        .with_default("2147483647"),
+        int_flag(
             "max-send-bytes",
-            ValueType::Int,
-            "1572864",
             "message send limits in bytes (default value is 1.5 MiB)",
-        ),
-        PFlag::new(
+        )
+        .with_default("1572864"),
+        text_flag(
             "metrics-addr",
-            ValueType::Text,
-            "",
             "listen for endpoint /metrics requests on an additional interface",
         ),
-        PFlag::new(
+        text_flag(
             "namespace",
-            ValueType::Text,
-            "",
             "string to prefix to all keys for namespacing requests",
         ),
-        PFlag::new(
+        bool_flag(
             "permit-without-stream",
-            ValueType::Bool,
-            "false",
             "Enable client(grpc-proxy) to send keepalive pings even with no active RPCs.",
         ),
-        PFlag::new(
+        text_flag(
             "resolver-prefix",
-            ValueType::Text,
-            "",
             "prefix to use for registering proxy (must be shared with other grpc-proxy members)",
         ),
-        PFlag::new(
+        int_flag(
             "resolver-ttl",
-            ValueType::Int,
-            "0",
             "specify TTL, in seconds, when registering proxy endpoints",
         ),
-        PFlag::new(
+        flag(
             "self-signed-cert-validity",
             ValueType::Uint,
-            "1",
             "The validity period of the proxy certificates, unit is year",
-        ),
-        PFlag::new(
+        )
+        .with_default("1"),
+        text_flag(
             "tls-max-version",
-            ValueType::Text,
-            "",
             "Maximum TLS version supported by grpc proxy. Possible values: TLS1.2, TLS1.3 (empty \
              defers to Go).",
         ),
-        PFlag::new(
+        text_flag(
             "tls-min-version",
-            ValueType::Text,
-            "TLS1.2",
             "Minimum TLS version supported by grpc proxy. Possible values: TLS1.2, TLS1.3.",
-        ),
-        PFlag::new(
+        )
+        .with_default("TLS1.2"),
+        text_flag(
             "trusted-ca-file",
-            ValueType::Text,
-            "",
             "verify certificates of TLS-enabled secure proxy using this CA bundle",
         ),
     ],
@@ -359,63 +282,58 @@ const MAX_MESSAGE_BYTES: usize = i32::MAX as usize;
 const DEFAULT_MAX_SEND: usize = 2 << 20;
 
 /// Parses the arguments after `grpc-proxy`.
-pub(crate) fn parse(args: &[String]) -> Result<Command, Error> {
-    let values = match COMMAND.of_group(args)? {
-        Ok(values) => values,
-        Err(said) => return Ok(said),
-    };
-    check(&values).map_err(Error::Command)?;
-    let text = |name| COMMAND.text(&values, name);
-    let bool = |name| COMMAND.get_bool(&values, name);
-    let duration = |name| COMMAND.duration(&values, name);
-    let streams = COMMAND.get_integer(&values, "max-concurrent-streams");
+pub(crate) fn parse(args: &[String]) -> Result<Command, EarlyExit> {
+    let matches = COMMAND.parse_start(args)?;
+    check(&matches).map_err(Error::Command)?;
+
+    let streams = matches.integer("max-concurrent-streams");
     Ok(Command::GrpcProxy(Box::new(GrpcProxy {
-        listen_addr: text("listen-addr"),
-        metrics_addr: text("metrics-addr"),
-        listen_tls: listen_tls(&values)?,
-        data_dir: PathBuf::from(text("data-dir")),
+        listen_addr: matches.text("listen-addr"),
+        metrics_addr: matches.text("metrics-addr"),
+        listen_tls: read_listen_tls(&matches)?,
+        data_dir: PathBuf::from(matches.text("data-dir")),
         max_concurrent_streams: u32::try_from(streams).unwrap_or(u32::MAX),
-        keepalive_min_time: duration("grpc-keepalive-min-time"),
-        keepalive_interval: duration("grpc-keepalive-interval"),
-        keepalive_timeout: duration("grpc-keepalive-timeout"),
-        endpoints: COMMAND.get_list(&values, "endpoints"),
-        discovery_srv: text("discovery-srv"),
-        discovery_srv_name: text("discovery-srv-name"),
-        insecure_discovery: bool("insecure-discovery"),
-        calls: parse_call_limits(&values)?,
-        advertise_client_url: text("advertise-client-url"),
-        resolver_prefix: text("resolver-prefix"),
-        resolver_ttl: COMMAND.get_integer(&values, "resolver-ttl"),
-        namespace: text("namespace"),
-        leasing_prefix: text("experimental-leasing-prefix"),
-        enable_pprof: bool("enable-pprof"),
-        ordering: bool("experimental-serializable-ordering"),
-        log_requests: bool("experimental-enable-grpc-logging"),
-        debug: bool("debug"),
+        keepalive_min_time: matches.duration("grpc-keepalive-min-time"),
+        keepalive_interval: matches.duration("grpc-keepalive-interval"),
+        keepalive_timeout: matches.duration("grpc-keepalive-timeout"),
+        endpoints: matches.list("endpoints"),
+        discovery_srv: matches.text("discovery-srv"),
+        discovery_srv_name: matches.text("discovery-srv-name"),
+        insecure_discovery: matches.bool("insecure-discovery"),
+        calls: read_member_connections(&matches)?,
+        advertise_client_url: matches.text("advertise-client-url"),
+        resolver_prefix: matches.text("resolver-prefix"),
+        resolver_ttl: matches.integer("resolver-ttl"),
+        namespace: matches.text("namespace"),
+        leasing_prefix: matches.text("experimental-leasing-prefix"),
+        enable_pprof: matches.bool("enable-pprof"),
+        ordering: matches.bool("experimental-serializable-ordering"),
+        log_requests: matches.bool("experimental-enable-grpc-logging"),
+        debug: matches.bool("debug"),
     })))
 }
 
 /// Checks that the flags are consistent, in etcd's order and with its messages.
-fn check(values: &PValues) -> Result<(), String> {
-    let text = |name| COMMAND.text(values, name);
-    let (prefix, ttl) = (
-        text("resolver-prefix"),
-        COMMAND.get_integer(values, "resolver-ttl"),
-    );
+fn check(matches: &Matches) -> Result<(), String> {
+    let prefix = matches.text("resolver-prefix");
+    let ttl = matches.integer("resolver-ttl");
     if !prefix.is_empty() && ttl < 1 {
         return Err(format!("invalid resolver-ttl {ttl}"));
     }
     if prefix.is_empty() && ttl > 0 {
         return Err(format!("invalid resolver-prefix {prefix:?}"));
     }
-    if !prefix.is_empty() && text("advertise-client-url").is_empty() {
+    if !prefix.is_empty() && matches.text("advertise-client-url").is_empty() {
         return Err("invalid advertise-client-url \"\"".to_owned());
     }
-    let years = COMMAND.get_integer(values, "self-signed-cert-validity");
-    if COMMAND.get_bool(values, "auto-tls") && years == 0 {
+
+    let years = matches.integer("self-signed-cert-validity");
+    if matches.bool("auto-tls") && years == 0 {
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
     }
-    let (min, max) = (text("tls-min-version"), text("tls-max-version"));
+
+    let min = matches.text("tls-min-version");
+    let max = matches.text("tls-max-version");
     let versions = [("tls-min-version", &min), ("tls-max-version", &max)];
     for (flag, version) in versions {
         if !matches!(version.as_str(), "" | TLS12 | TLS13) {
@@ -430,24 +348,19 @@ fn check(values: &PValues) -> Result<(), String> {
             "min version ({min}) is greater than max version ({max})"
         ));
     }
-    if min == TLS13 && !COMMAND.get_list(values, "listen-cipher-suites").is_empty() {
+    if min == TLS13 && !matches.list("listen-cipher-suites").is_empty() {
         return Err("cipher suites cannot be configured when only TLS1.3 is enabled".to_owned());
     }
     Ok(())
 }
 
-fn path(values: &PValues, name: &str) -> Option<PathBuf> {
-    let text = COMMAND.text(values, name);
-    (!text.is_empty()).then(|| PathBuf::from(text))
-}
-
 /// A certificate and its key. Both or neither must be set.
 fn parse_key_pair(
-    values: &PValues,
+    matches: &Matches,
     certificate: &str,
     key: &str,
 ) -> Result<Option<KeyPair>, Error> {
-    match (path(values, certificate), path(values, key)) {
+    match (matches.path(certificate), matches.path(key)) {
         (None, None) => Ok(None),
         (Some(certificate), Some(key)) => Ok(Some(KeyPair { certificate, key })),
         // As in etcd, the missing one is printed as an empty string.
@@ -462,48 +375,48 @@ fn parse_key_pair(
     }
 }
 
-fn listen_tls(values: &PValues) -> Result<Option<ListenTls>, Error> {
-    let certificate = parse_key_pair(values, "cert-file", "key-file")?;
-    let trusted_ca = path(values, "trusted-ca-file");
-    let made = COMMAND.get_bool(values, "auto-tls");
-    if certificate.is_none() && (trusted_ca.is_some() || !made) {
-        return match trusted_ca {
-            None => Ok(None),
-            Some(_) => Err(Error::Command(
-                "--trusted-ca-file needs --cert-file and --key-file: without a certificate of its \
-                 own the proxy cannot listen with TLS"
-                    .to_owned(),
-            )),
-        };
+fn read_listen_tls(matches: &Matches) -> Result<Option<ListenTls>, Error> {
+    let certificate = parse_key_pair(matches, "cert-file", "key-file")?;
+    let trusted_ca = matches.path("trusted-ca-file");
+    if certificate.is_none() && trusted_ca.is_some() {
+        return Err(Error::Command(
+            "--trusted-ca-file needs --cert-file and --key-file: without a certificate of its own \
+             the proxy cannot listen with TLS"
+                .to_owned(),
+        ));
     }
-    let years = COMMAND.get_integer(values, "self-signed-cert-validity");
+    if certificate.is_none() && !matches.bool("auto-tls") {
+        return Ok(None);
+    }
+
+    let years = matches.integer("self-signed-cert-validity");
     Ok(Some(ListenTls {
         certificate,
         trusted_ca,
-        crl: path(values, "client-crl-file"),
-        cipher_suites: COMMAND.get_list(values, "listen-cipher-suites"),
-        min_is_13: COMMAND.text(values, "tls-min-version") == TLS13,
-        max_is_12: COMMAND.text(values, "tls-max-version") == TLS12,
-        self_made_years: u32::try_from(years).unwrap_or(u32::MAX),
+        crl: matches.path("client-crl-file"),
+        cipher_suites: matches.list("listen-cipher-suites"),
+        min_is_13: matches.text("tls-min-version") == TLS13,
+        max_is_12: matches.text("tls-max-version") == TLS12,
+        self_signed_years: u32::try_from(years).unwrap_or(u32::MAX),
     }))
 }
 
-fn parse_call_limits(values: &PValues) -> Result<Calls, Error> {
+fn read_member_connections(matches: &Matches) -> Result<Calls, Error> {
     let limit = |name, default: usize| {
-        let number = COMMAND.get_integer(values, name);
+        let number = matches.integer(name);
         match usize::try_from(number) {
             Ok(0) | Err(_) => default,
             Ok(number) => number.min(MAX_MESSAGE_BYTES),
         }
     };
     Ok(Calls {
-        certificate: parse_key_pair(values, "cert", "key")?,
-        ca: path(values, "cacert"),
-        insecure_skip_verify: COMMAND.get_bool(values, "insecure-skip-tls-verify"),
-        auto_sync_interval: COMMAND.duration(values, "endpoints-auto-sync-interval"),
-        keepalive_time: COMMAND.duration(values, "dial-keepalive-time"),
-        keepalive_timeout: COMMAND.duration(values, "dial-keepalive-timeout"),
-        permit_without_stream: COMMAND.get_bool(values, "permit-without-stream"),
+        certificate: parse_key_pair(matches, "cert", "key")?,
+        ca: matches.path("cacert"),
+        insecure_skip_verify: matches.bool("insecure-skip-tls-verify"),
+        auto_sync_interval: matches.duration("endpoints-auto-sync-interval"),
+        keepalive_time: matches.duration("dial-keepalive-time"),
+        keepalive_timeout: matches.duration("dial-keepalive-timeout"),
+        permit_without_stream: matches.bool("permit-without-stream"),
         max_send_bytes: limit("max-send-bytes", DEFAULT_MAX_SEND),
         max_recv_bytes: limit("max-recv-bytes", MAX_MESSAGE_BYTES),
     })
@@ -514,8 +427,7 @@ mod tests {
     use super::*;
 
     fn run(args: &[&str]) -> Result<Command, Error> {
-        let args = ["start"].iter().chain(args);
-        parse(&args.map(|&arg| arg.to_owned()).collect::<Vec<_>>())
+        crate::tests::run(&[&[GRPC_PROXY, START], args].concat(), &[], "")
     }
 
     fn proxy(args: &[&str]) -> GrpcProxy {
@@ -526,18 +438,21 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_those_of_etcds_command() {
-        let found = proxy(&[]);
-        assert_eq!(found.endpoints, ["127.0.0.1:2379"]);
-        assert_eq!(found.keepalive_interval, Duration::from_secs(7200));
-        assert_eq!(found.max_concurrent_streams, u32::MAX);
-        assert_eq!(found.calls.max_send_bytes, 3 << 19);
-        assert_eq!(found.calls.max_recv_bytes, MAX_MESSAGE_BYTES);
-        assert_eq!((found.listen_tls, found.calls.certificate), (None, None));
+    fn defaults_match_etcd() {
+        let defaults = proxy(&[]);
+        assert_eq!(defaults.endpoints, ["127.0.0.1:2379"]);
+        assert_eq!(defaults.keepalive_interval, Duration::from_secs(7200));
+        assert_eq!(defaults.max_concurrent_streams, u32::MAX);
+        assert_eq!(defaults.calls.max_send_bytes, 1_572_864);
+        assert_eq!(defaults.calls.max_recv_bytes, MAX_MESSAGE_BYTES);
+        assert_eq!(
+            (defaults.listen_tls, defaults.calls.certificate),
+            (None, None)
+        );
     }
 
     #[test]
-    fn numbers_are_read_as_go_reads_them() {
+    fn numbers_follow_go_syntax() {
         for (text, bytes) in [
             ("0x10", 16),
             ("010", 8),
@@ -557,15 +472,18 @@ mod tests {
     }
 
     #[test]
-    fn tls_needs_a_certificate_given_or_made() {
-        let given = proxy(&["--cert-file=c", "--key-file=k", "--tls-max-version=TLS1.2"]);
-        let given = given
+    fn tls_needs_certificate_or_auto_tls() {
+        let from_files = proxy(&["--cert-file=c", "--key-file=k", "--tls-max-version=TLS1.2"])
             .listen_tls
-            .map(|tls| (tls.certificate.is_some(), tls.max_is_12));
-        assert_eq!(given, Some((true, true)));
-        let made = proxy(&["--auto-tls", "--self-signed-cert-validity=3"]).listen_tls;
-        let made = made.map(|tls| (tls.certificate, tls.self_made_years));
-        assert_eq!(made, Some((None, 3)));
+            .unwrap();
+        assert!(from_files.certificate.is_some() && from_files.max_is_12);
+
+        let self_signed = proxy(&["--auto-tls", "--self-signed-cert-validity=3"])
+            .listen_tls
+            .unwrap();
+        assert_eq!(self_signed.certificate, None);
+        assert_eq!(self_signed.self_signed_years, 3);
+
         for args in [
             &["--cert-file=c"][..],
             &["--key=k"],

@@ -1,11 +1,9 @@
 //! The command lines of `cairn get`, `put`, `del` and `watch`, which are those of etcdctl.
 
-use std::collections::BTreeMap;
-
 use crate::{
-    Client, Command, Error,
+    Client, Command, EarlyExit, Environment, Error,
     client::{CLIENT_FLAGS, ClientSettings},
-    pflags::{PCommand, PFlag, PValues, ValueType},
+    pflags::{CommandSpec, FlagSpec, Matches, bool_flag, int_flag, text_flag},
 };
 
 pub(crate) const GET: &str = "get";
@@ -99,130 +97,117 @@ pub struct WatchFlags {
     pub range_end_variable: String,
 }
 
-const fn switch(name: &'static str, usage: &'static str) -> PFlag {
-    PFlag::new(name, ValueType::Bool, "false", usage)
-}
-
-const fn number(name: &'static str, usage: &'static str) -> PFlag {
-    PFlag::new(name, ValueType::Int, "0", usage)
-}
-
-const fn text(name: &'static str, default: &'static str, usage: &'static str) -> PFlag {
-    PFlag::new(name, ValueType::Text, default, usage)
-}
-
-const FROM_KEY: PFlag = switch("from-key", "all keys from this one on, in byte order");
-const PREFIX: PFlag = switch("prefix", "all keys with this prefix");
-const PREV_KV: PFlag = switch("prev-kv", "also print each key as it was before");
-const WRITE_OUT: PFlag = text(
+const FROM_KEY: FlagSpec = bool_flag("from-key", "all keys from this one on, in byte order");
+const PREFIX: FlagSpec = bool_flag("prefix", "all keys with this prefix");
+const PREV_KV: FlagSpec = bool_flag("prev-kv", "also print each key as it was before");
+const WRITE_OUT: FlagSpec = text_flag(
     "write-out",
-    "simple",
     "the output format (fields, json, protobuf, simple)",
 )
+.with_default("simple")
 .with_shorthand('w');
 
-pub(crate) const COMMANDS: [PCommand; 4] = [
-    PCommand {
+pub(crate) const COMMANDS: [CommandSpec; 4] = [
+    CommandSpec {
         group: "",
         name: GET,
-        words: "<key> [range_end]",
-        shared: CLIENT_FLAGS,
-        short: "Print a key, or the keys from <key> up to but not including [range_end]",
+        positionals: "<key> [range_end]",
+        global_flags: CLIENT_FLAGS,
+        summary: "Print a key, or the keys from <key> up to but not including [range_end]",
         flags: &[
-            text(
+            text_flag(
                 "consistency",
-                "l",
                 "l for a linearizable read; s for a serializable one, which needs no quorum",
-            ),
-            switch(
+            )
+            .with_default("l"),
+            bool_flag(
                 "count-only",
                 "print only the number of keys; needs --write-out=fields",
             ),
             FROM_KEY,
-            switch("keys-only", "leave out the values"),
-            number("limit", "the maximum number of keys"),
-            number(
+            bool_flag("keys-only", "leave out the values"),
+            int_flag("limit", "the maximum number of keys"),
+            int_flag(
                 "max-create-rev",
                 "only keys that were created up to this revision",
             ),
-            number(
+            int_flag(
                 "max-mod-rev",
                 "only keys that were last changed up to this revision",
             ),
-            number(
+            int_flag(
                 "min-create-rev",
                 "only keys that were created from this revision on",
             ),
-            number(
+            int_flag(
                 "min-mod-rev",
                 "only keys that were last changed from this revision on",
             ),
-            text("order", "", "ASCEND (the default) or DESCEND"),
+            text_flag("order", "ASCEND (the default) or DESCEND"),
             PREFIX,
-            switch(
+            bool_flag(
                 "print-value-only",
                 "leave out the keys; needs --write-out=simple",
             ),
-            number("rev", "read the keys as they were at this revision"),
-            text(
+            int_flag("rev", "read the keys as they were at this revision"),
+            text_flag(
                 "sort-by",
-                "",
                 "CREATE, KEY (the default), MODIFY, VALUE or VERSION",
             ),
-            switch("stream", "read by the RangeStream RPC"),
+            bool_flag("stream", "read by the RangeStream RPC"),
             WRITE_OUT,
         ],
     },
-    PCommand {
+    CommandSpec {
         group: "",
         name: PUT,
-        words: "<key> [value]",
-        shared: CLIENT_FLAGS,
-        short: "Write a key. Without [value] it is read from standard input. Give -- before a value that begins with a dash",
+        positionals: "<key> [value]",
+        global_flags: CLIENT_FLAGS,
+        summary: "Write a key. Without [value] it is read from standard input. Give -- before a value that begins with a dash",
         flags: &[
-            switch("ignore-lease", "keep the lease that the key has"),
-            switch("ignore-value", "keep the value that the key has"),
-            text("lease", "0", "the ID of the key's lease, in hexadecimal"),
+            bool_flag("ignore-lease", "keep the lease that the key has"),
+            bool_flag("ignore-value", "keep the value that the key has"),
+            text_flag("lease", "the ID of the key's lease, in hexadecimal").with_default("0"),
             PREV_KV,
             WRITE_OUT,
         ],
     },
-    PCommand {
+    CommandSpec {
         group: "",
         name: DEL,
-        words: "<key> [range_end]",
-        shared: CLIENT_FLAGS,
-        short: "Delete a key, or the keys from <key> up to but not including [range_end]",
+        positionals: "<key> [range_end]",
+        global_flags: CLIENT_FLAGS,
+        summary: "Delete a key, or the keys from <key> up to but not including [range_end]",
         flags: &[
             FROM_KEY,
             PREFIX,
             PREV_KV,
-            switch(
+            bool_flag(
                 "range",
                 "delete up to [range_end] without a warning and a pause",
             ),
             WRITE_OUT,
         ],
     },
-    PCommand {
+    CommandSpec {
         group: "",
         name: WATCH,
-        words: "<key> [range_end] [-- program [arguments]]",
-        shared: CLIENT_FLAGS,
-        short: "Print the changes of a key or a range, and run [program] for each one",
+        positionals: "<key> [range_end] [-- program [arguments]]",
+        global_flags: CLIENT_FLAGS,
+        summary: "Print the changes of a key or a range, and run [program] for each one",
         flags: &[
-            switch(
+            bool_flag(
                 "interactive",
                 "not supported: start one 'cairn watch' for each range",
             )
             .with_shorthand('i'),
             PREFIX,
             PREV_KV,
-            switch(
+            bool_flag(
                 "progress-notify",
                 "also print the revision at intervals while nothing changes",
             ),
-            number("rev", "begin at this revision"),
+            int_flag("rev", "begin at this revision"),
             WRITE_OUT,
         ],
     },
@@ -230,84 +215,76 @@ pub(crate) const COMMANDS: [PCommand; 4] = [
 
 /// Parses the arguments after the name of one of the [`COMMANDS`].
 pub(crate) fn parse(
-    command: &PCommand,
+    command: &CommandSpec,
     args: &[String],
-    env: &BTreeMap<String, String>,
-) -> Result<Command, Error> {
+    env: &Environment,
+) -> Result<Command, EarlyExit> {
     let separator = args.iter().position(|arg| arg == "--");
     let (args, program) = match separator {
-        Some(at) if command.name == WATCH => (&args[..at], Some(args[at + 1..].to_vec())),
+        Some(index) if command.name == WATCH => (&args[..index], Some(args[index + 1..].to_vec())),
         _ => (args, None),
     };
-    let values = match command.parse(args)? {
-        Ok(values) => values,
-        Err(help) => return Ok(help),
-    };
+    let matches = command.parse(args)?;
 
     let settings = ClientSettings {
-        command,
-        values: &values,
+        matches: &matches,
         env,
     };
     let hex = settings
         .boolean("hex")
         .map_err(|problem| Error::Command(format!("Error: {problem}")))?;
     Ok(Command::Keys(Box::new(KeyCommand {
-        client: Client::of(command, &values, env)?,
+        client: Client::from_pflags(&matches, env)?,
         write_out: settings.text("write-out"),
         hex,
-        task: read_task(command, &values, env, program),
-        words: values.words,
+        task: read_task(command.name, &matches, env, program),
+        words: matches.positionals,
     })))
 }
 
 fn read_task(
-    command: &PCommand,
-    values: &PValues,
-    env: &BTreeMap<String, String>,
+    command: &str,
+    matches: &Matches,
+    env: &Environment,
     program: Option<Vec<String>>,
 ) -> KeyTask {
-    let switch = |name| command.get_bool(values, name);
-    let number = |name| command.get_integer(values, name);
-    let text = |name| command.text(values, name);
     let variable = |name: &str| env.get(name).cloned().unwrap_or_default();
-
-    match command.name {
+    match command {
         GET => KeyTask::Get(GetFlags {
-            consistency: text("consistency"),
-            count_only: switch("count-only"),
-            from_key: switch("from-key"),
-            keys_only: switch("keys-only"),
-            limit: number("limit"),
-            max_create_rev: number("max-create-rev"),
-            max_mod_rev: number("max-mod-rev"),
-            min_create_rev: number("min-create-rev"),
-            min_mod_rev: number("min-mod-rev"),
-            order: text("order"),
-            prefix: switch("prefix"),
-            print_value_only: switch("print-value-only"),
-            rev: number("rev"),
-            sort_by: text("sort-by"),
-            stream: switch("stream"),
+            consistency: matches.text("consistency"),
+            count_only: matches.bool("count-only"),
+            from_key: matches.bool("from-key"),
+            keys_only: matches.bool("keys-only"),
+            limit: matches.integer("limit"),
+            max_create_rev: matches.integer("max-create-rev"),
+            max_mod_rev: matches.integer("max-mod-rev"),
+            min_create_rev: matches.integer("min-create-rev"),
+            min_mod_rev: matches.integer("min-mod-rev"),
+            order: matches.text("order"),
+            prefix: matches.bool("prefix"),
+            print_value_only: matches.bool("print-value-only"),
+            rev: matches.integer("rev"),
+            sort_by: matches.text("sort-by"),
+            stream: matches.bool("stream"),
         }),
         PUT => KeyTask::Put(PutFlags {
-            ignore_lease: switch("ignore-lease"),
-            ignore_value: switch("ignore-value"),
-            lease: text("lease"),
-            prev_kv: switch("prev-kv"),
+            ignore_lease: matches.bool("ignore-lease"),
+            ignore_value: matches.bool("ignore-value"),
+            lease: matches.text("lease"),
+            prev_kv: matches.bool("prev-kv"),
         }),
         DEL => KeyTask::Del(DelFlags {
-            from_key: switch("from-key"),
-            prefix: switch("prefix"),
-            prev_kv: switch("prev-kv"),
-            range: switch("range"),
+            from_key: matches.bool("from-key"),
+            prefix: matches.bool("prefix"),
+            prev_kv: matches.bool("prev-kv"),
+            range: matches.bool("range"),
         }),
         _ => KeyTask::Watch(WatchFlags {
-            interactive: switch("interactive"),
-            prefix: switch("prefix"),
-            prev_kv: switch("prev-kv"),
-            progress_notify: switch("progress-notify"),
-            rev: number("rev"),
+            interactive: matches.bool("interactive"),
+            prefix: matches.bool("prefix"),
+            prev_kv: matches.bool("prev-kv"),
+            progress_notify: matches.bool("progress-notify"),
+            rev: matches.integer("rev"),
             program,
             key_variable: variable("ETCDCTL_WATCH_KEY"),
             range_end_variable: variable("ETCDCTL_WATCH_RANGE_END"),

@@ -2,14 +2,14 @@
 
 use serde_json::Value;
 
-use crate::{Error, Values, values};
+use crate::{Error, FlagValues, values};
 
 /// The output that etcd does not allow together with others.
 const DEFAULT: &str = "default";
 /// The output that is systemd's journal.
 pub const JOURNAL: &str = "systemd/journal";
 /// Outputs that are not files. As in etcd, the journal is not among them.
-const NO_FILES: [&str; 3] = [DEFAULT, "stderr", "stdout"];
+const STREAM_OUTPUTS: [&str; 3] = [DEFAULT, "stderr", "stdout"];
 /// The default size limit of a log file, in megabytes.
 const DEFAULT_MEGABYTES: u64 = 100;
 /// A larger limit exceeds any disk, so it is a mistake. It would also overflow in bytes.
@@ -45,18 +45,18 @@ pub struct LogRotation {
 }
 
 impl Log {
-    pub(crate) fn of(v: &Values<'_>) -> Result<Self, Error> {
-        match v.text("logger").as_str() {
+    pub(crate) fn from_flags(flags: &FlagValues<'_>) -> Result<Self, Error> {
+        match flags.text("logger").as_str() {
             "zap" => {}
             "capnslog" => return invalid("--logger=capnslog is removed in v3.5".to_owned()),
             other => return invalid(format!("unknown logger option {other:?}")),
         }
-        let outputs = parse_outputs(v)?;
+        let outputs = parse_outputs(flags)?;
         Ok(Self {
-            level: values::parse_log_level(&v.text("log-level"))
+            level: values::parse_log_level(&flags.text("log-level"))
                 .unwrap_or("info")
                 .to_owned(),
-            json: match v.text("log-format").as_str() {
+            json: match flags.text("log-format").as_str() {
                 "json" | "" => true,
                 "console" => false,
                 other => {
@@ -65,15 +65,15 @@ impl Log {
                     ));
                 }
             },
-            rotation: LogRotation::of(v, &outputs)?,
+            rotation: LogRotation::from_flags(flags, &outputs)?,
             outputs,
         })
     }
 }
 
 /// The outputs of `--log-outputs`.
-fn parse_outputs(v: &Values<'_>) -> Result<Vec<String>, Error> {
-    let text = v.text("log-outputs");
+fn parse_outputs(flags: &FlagValues<'_>) -> Result<Vec<String>, Error> {
+    let text = flags.text("log-outputs");
     let mut outputs: Vec<String> = Vec::new();
     for output in text.split(',') {
         if !outputs.iter().any(|known| known == output) {
@@ -97,14 +97,14 @@ fn parse_outputs(v: &Values<'_>) -> Result<Vec<String>, Error> {
 
 impl LogRotation {
     /// Reads the rotation flags; `None` when rotation is disabled.
-    fn of(v: &Values<'_>, outputs: &[String]) -> Result<Option<Self>, Error> {
-        if !v.bool("enable-log-rotation") {
+    fn from_flags(flags: &FlagValues<'_>, outputs: &[String]) -> Result<Option<Self>, Error> {
+        if !flags.bool("enable-log-rotation") {
             return Ok(None);
         }
         let files = outputs
             .iter()
-            .filter(|output| !NO_FILES.contains(&output.as_str()));
-        let files = files.count();
+            .filter(|output| !STREAM_OUTPUTS.contains(&output.as_str()))
+            .count();
         // As in etcd, several outputs without a file are accepted: there is nothing to rotate.
         if files > 1 || (files == 0 && outputs.len() == 1) {
             return invalid(
@@ -113,14 +113,13 @@ impl LogRotation {
                     .to_owned(),
             );
         }
-        Self::parse(&v.text("log-rotation-config-json")).map(Some)
+        Self::parse(&flags.text("log-rotation-config-json")).map(Some)
     }
 
     pub(crate) fn parse(text: &str) -> Result<Self, Error> {
         let parsed: Value = serde_json::from_str(text).map_err(|error| {
             Error::Invalid(format!("improperly formatted log rotation config: {error}"))
         })?;
-        let mut rotation = Self::default();
         let fields = match parsed {
             Value::Object(fields) => fields,
             // As in Go's library, `null` sets nothing.
@@ -131,12 +130,14 @@ impl LogRotation {
                 ));
             }
         };
+
+        let mut rotation = Self::default();
         for (name, value) in fields.iter().filter(|(_, value)| !value.is_null()) {
             // Go's library ignores the case of names, and ignores unknown names.
             match name.to_ascii_lowercase().as_str() {
-                "maxsize" => rotation.megabytes = size(name, value)?,
-                "maxage" => rotation.days = limit(name, value)?,
-                "maxbackups" => rotation.backups = limit(name, value)?,
+                "maxsize" => rotation.megabytes = parse_size(name, value)?,
+                "maxage" => rotation.days = parse_limit(name, value)?,
+                "maxbackups" => rotation.backups = parse_limit(name, value)?,
                 "localtime" => rotation.local_time = parse_bool(name, value)?,
                 "compress" => rotation.compress = parse_bool(name, value)?,
                 _ => {}
@@ -158,7 +159,7 @@ fn parse_number(name: &str, value: &Value) -> Result<i64, Error> {
 }
 
 /// Rejects a negative size, with which etcd writes no log at all.
-fn size(name: &str, value: &Value) -> Result<u64, Error> {
+fn parse_size(name: &str, value: &Value) -> Result<u64, Error> {
     let size = u64::try_from(parse_number(name, value)?).ok();
     match size.filter(|size| *size <= MAX_MEGABYTES) {
         Some(size) => Ok(size),
@@ -170,7 +171,7 @@ fn size(name: &str, value: &Value) -> Result<u64, Error> {
 }
 
 /// Zero or less means no limit.
-fn limit<N: TryFrom<i64>>(name: &str, value: &Value) -> Result<Option<N>, Error> {
+fn parse_limit<N: TryFrom<i64>>(name: &str, value: &Value) -> Result<Option<N>, Error> {
     let number = parse_number(name, value)?;
     // A value too large for the type also means no limit.
     Ok((number > 0).then(|| N::try_from(number).ok()).flatten())
@@ -193,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rotation_is_read_as_etcd_reads_it() {
+    fn rotation_config_parses_as_in_etcd() {
         let default = LogRotation {
             megabytes: 100,
             ..LogRotation::default()
@@ -205,6 +206,7 @@ mod tests {
         ] {
             assert_eq!(LogRotation::parse(text), Ok(default.clone()), "{text}");
         }
+
         let text = r#"{"MaxSize": 1, "maxage": 2, "maxbackups": 3, "localtime": true,
                        "compress": true}"#;
         let all = LogRotation {
@@ -215,6 +217,7 @@ mod tests {
             compress: true,
         };
         assert_eq!(LogRotation::parse(text), Ok(all));
+
         for (text, expected) in [
             ("", "improperly formatted log rotation config: "),
             (

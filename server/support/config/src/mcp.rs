@@ -1,20 +1,21 @@
 //! The command line of `cairn mcp`.
 
 use std::{
-    collections::BTreeMap,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     path::PathBuf,
 };
 
 use address::{Url, split_host_port};
+use clap::{ArgMatches, Parser};
 
 use crate::{
-    Client, Command, Error, KeyPair,
-    client::CLIENT_FLAGS,
-    pflags::{PCommand, PFlag, PValues, ValueType},
+    Client, Command, EarlyExit, Environment, KeyPair,
+    clap_parser::{self, is_set},
+    client,
+    pflags::split_list,
+    values::non_empty_path,
 };
 
-/// The sub-command's name.
 pub(crate) const MCP: &str = "mcp";
 
 /// A parsed `cairn mcp` command.
@@ -65,7 +66,7 @@ pub struct McpOAuth {
 }
 
 /// The flags that need `--listen-addr`.
-const OF_HTTP: [&str; 10] = [
+const HTTP_FLAGS: [&str; 10] = [
     "allowed-hosts",
     "allowed-origins",
     "allowed-users",
@@ -78,161 +79,128 @@ const OF_HTTP: [&str; 10] = [
     "trusted-ca-file",
 ];
 
-pub(crate) const COMMAND: PCommand = PCommand {
-    group: "",
-    name: MCP,
-    words: "",
-    shared: CLIENT_FLAGS,
-    short: "Serve claims, keys and services of a Cairn or etcd cluster to agents, over the Model Context Protocol",
-    flags: &[
-        PFlag::new(
-            "allow-delete",
-            ValueType::Bool,
-            "false",
-            "offer the tool that deletes keys",
-        ),
-        PFlag::new(
-            "allowed-hosts",
-            ValueType::Texts,
-            "",
-            "host names that HTTP clients use for this server, besides localhost and the listen address",
-        ),
-        PFlag::new(
-            "allowed-origins",
-            ValueType::Texts,
-            "",
-            "values of the Origin header to accept, such as https://app.example.com",
-        ),
-        PFlag::new(
-            "allowed-users",
-            ValueType::Texts,
-            "",
-            "with --oidc-file, the users of tokens that may call, such as corp:ann; a final * matches any rest",
-        ),
-        PFlag::new(
-            "caller-id",
-            ValueType::Text,
-            "",
-            "over stdio, a name that only this agent uses, so that a new process can repeat a claim with its idempotency key",
-        ),
-        PFlag::new(
-            "cert-file",
-            ValueType::Text,
-            "",
-            "serve HTTPS with this TLS certificate file",
-        ),
-        PFlag::new(
-            "key-file",
-            ValueType::Text,
-            "",
-            "serve HTTPS with this TLS key file",
-        ),
-        PFlag::new(
-            "listen-addr",
-            ValueType::Text,
-            "",
-            "serve Streamable HTTP on this address, such as 127.0.0.1:2390, instead of standard input and output",
-        ),
-        PFlag::new(
-            "oidc-file",
-            ValueType::Text,
-            "",
-            "require a bearer token of one of the issuers in this file in each HTTP request",
-        ),
-        PFlag::new(
-            "prefix",
-            ValueType::Text,
-            "mcp/",
-            "the tools see and change only keys with this prefix",
-        ),
-        PFlag::new(
-            "require-user",
-            ValueType::Bool,
-            "false",
-            "require the name and password of an etcd user in each HTTP request, and run its calls as that user",
-        ),
-        PFlag::new(
-            "resource-url",
-            ValueType::Text,
-            "",
-            "with --oidc-file, the URL that clients use for this server, such as https://mcp.example.com/mcp",
-        ),
-        PFlag::new(
-            "scopes",
-            ValueType::Texts,
-            "",
-            "with --oidc-file, the OAuth scopes that clients should request",
-        ),
-        PFlag::new(
-            "trusted-ca-file",
-            ValueType::Text,
-            "",
-            "require a client certificate from this CA bundle of each HTTP client",
-        ),
-    ],
-};
-
-/// Parses the arguments after `mcp`.
-pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Command, Error> {
-    let values = match COMMAND.parse(args)? {
-        Ok(values) => values,
-        Err(said) => return Ok(said),
-    };
-    let refused = |text: String| Error::Command(format!("Error: {text}\nSee 'cairn mcp --help'."));
-    let prefix = COMMAND.text(&values, "prefix");
-    // Without the slash, the prefixes "team" and "teamkeys/" would share keys.
-    if !prefix.ends_with('/') {
-        let text = "--prefix must end with a slash, as in --prefix=agents/";
-        return Err(refused(text.to_owned()));
-    }
-    let caller_id = Some(COMMAND.text(&values, "caller-id")).filter(|id| !id.is_empty());
-    if caller_id.is_some() && values.is_set("listen-addr") {
-        let text =
-            "--caller-id is for stdio: over HTTP, give each agent its own user or certificate";
-        return Err(refused(text.to_owned()));
-    }
-    Ok(Command::Mcp(Box::new(Mcp {
-        client: Client::of(&COMMAND, &values, env)?,
-        prefix,
-        allow_delete: COMMAND.get_bool(&values, "allow-delete"),
-        caller_id,
-        http: parse_http(&values).map_err(refused)?,
-    })))
+/// Serve claims, keys and services of a Cairn or etcd cluster to agents, over the Model Context Protocol
+#[derive(Parser)]
+#[command(name = MCP, args = client::clap_args())]
+pub(crate) struct McpArgs {
+    /// The tools see and change only keys with this prefix
+    #[arg(long, default_value = "mcp/")]
+    prefix: String,
+    /// Offer the tool that deletes keys
+    #[arg(long)]
+    allow_delete: bool,
+    /// Over stdio, a name that only this agent uses, so that a new process can repeat a claim with its idempotency key
+    #[arg(long, value_name = "NAME")]
+    caller_id: Option<String>,
+    /// Serve Streamable HTTP on this address, such as 127.0.0.1:2390, instead of standard input and output
+    #[arg(long, value_name = "ADDRESS")]
+    listen_addr: Option<String>,
+    /// The host names that HTTP clients use for this server, besides localhost and the listen address
+    #[arg(long, value_name = "HOSTS")]
+    allowed_hosts: Vec<String>,
+    /// The values of the Origin header to accept, such as https://app.example.com
+    #[arg(long, value_name = "ORIGINS")]
+    allowed_origins: Vec<String>,
+    /// Serve HTTPS with this TLS certificate file
+    #[arg(long, value_name = "FILE")]
+    cert_file: Option<String>,
+    /// Serve HTTPS with this TLS key file
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<String>,
+    /// Require a client certificate from this CA bundle of each HTTP client
+    #[arg(long, value_name = "FILE")]
+    trusted_ca_file: Option<String>,
+    /// Require the name and password of an etcd user in each HTTP request, and run its calls as that user
+    #[arg(long)]
+    require_user: bool,
+    /// Require a bearer token of one of the issuers in this file in each HTTP request
+    #[arg(long, value_name = "FILE")]
+    oidc_file: Option<String>,
+    /// With --oidc-file, the URL that clients use for this server, such as https://mcp.example.com/mcp
+    #[arg(long, value_name = "URL")]
+    resource_url: Option<String>,
+    /// With --oidc-file, the users of tokens that may call, such as corp:ann; a final * matches any rest
+    #[arg(long, value_name = "USERS")]
+    allowed_users: Vec<String>,
+    /// With --oidc-file, the OAuth scopes that clients should request
+    #[arg(long)]
+    scopes: Vec<String>,
 }
 
-fn parse_http(values: &PValues) -> Result<Option<McpHttp>, String> {
-    if !values.is_set("listen-addr") {
-        return match OF_HTTP.iter().find(|name| values.is_set(name)) {
+/// Parses the arguments after `mcp`.
+pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, EarlyExit> {
+    clap_parser::parse(args, |args: McpArgs, matches| {
+        // Without the slash, the prefixes "team" and "teamkeys/" would share keys.
+        if !args.prefix.ends_with('/') {
+            return Err("--prefix must end with a slash, as in --prefix=agents/".to_owned());
+        }
+        let caller_id = args.caller_id.clone().filter(|id| !id.is_empty());
+        if caller_id.is_some() && args.listen_addr.is_some() {
+            return Err(
+                "--caller-id is for stdio: over HTTP, give each agent its own user or certificate"
+                    .to_owned(),
+            );
+        }
+
+        Ok(Command::Mcp(Box::new(Mcp {
+            client: Client::from_clap(matches, env)?,
+            http: parse_http(&args, matches)?,
+            prefix: args.prefix,
+            allow_delete: args.allow_delete,
+            caller_id,
+        })))
+    })
+}
+
+fn parse_http(args: &McpArgs, matches: &ArgMatches) -> Result<Option<McpHttp>, String> {
+    let Some(listen_addr) = &args.listen_addr else {
+        return match HTTP_FLAGS
+            .iter()
+            .find(|name| is_set(matches, &name.replace('-', "_")))
+        {
             Some(name) => Err(format!("--{name} is for HTTP: also give --listen-addr")),
             None => Ok(None),
         };
-    }
-    let address = parse_address(&COMMAND.text(values, "listen-addr"))
-        .ok_or("--listen-addr must be an IP address and a port, such as 127.0.0.1:2390")?;
-    let path = |name| {
-        let text = COMMAND.text(values, name);
-        (!text.is_empty()).then(|| PathBuf::from(text))
     };
-    let certificate = match (path("cert-file"), path("key-file")) {
+
+    let address = parse_address(listen_addr)
+        .ok_or("--listen-addr must be an IP address and a port, such as 127.0.0.1:2390")?;
+    let path = |value: &Option<String>| value.clone().and_then(non_empty_path);
+    let certificate = match (path(&args.cert_file), path(&args.key_file)) {
         (Some(certificate), Some(key)) => Some(KeyPair { certificate, key }),
         (None, None) => None,
         _ => return Err("--cert-file and --key-file belong together: give both".to_owned()),
     };
-    let hosts = COMMAND.get_list(values, "allowed-hosts").into_iter();
-    let origins = COMMAND.get_list(values, "allowed-origins").into_iter();
+
     let mut http = McpHttp {
         address,
         certificate,
-        trusted_ca: path("trusted-ca-file"),
-        require_user: COMMAND.get_bool(values, "require-user"),
+        trusted_ca: path(&args.trusted_ca_file),
+        require_user: args.require_user,
         oauth: None,
-        hosts: hosts.map(check_host).collect::<Result<_, _>>()?,
-        origins: origins.map(parse_origin).collect::<Result<_, _>>()?,
+        hosts: list_items(&args.allowed_hosts)
+            .map(check_host)
+            .collect::<Result<_, _>>()?,
+        origins: list_items(&args.allowed_origins)
+            .map(parse_origin)
+            .collect::<Result<_, _>>()?,
     };
-    if let Some((oauth, host)) = parse_oauth(values)? {
+    if let Some((oauth, host)) = parse_oauth(args)? {
         http.oauth = Some(oauth);
         http.hosts.push(host);
     }
+    check_exposure(&http)?;
+    Ok(Some(http))
+}
+
+/// The items of a flag that takes a comma-separated list and may be repeated.
+fn list_items(lists: &[String]) -> impl Iterator<Item = String> {
+    lists.iter().flat_map(|list| split_list(list))
+}
+
+/// Refuses a listener that other machines could use without TLS and an identity.
+fn check_exposure(http: &McpHttp) -> Result<(), String> {
+    let address = http.address;
     if http.trusted_ca.is_some() && http.certificate.is_none() {
         return Err("--trusted-ca-file needs TLS: also give --cert-file and --key-file".to_owned());
     }
@@ -250,31 +218,33 @@ fn parse_http(values: &PValues) -> Result<Option<McpHttp>, String> {
             "{address} does not name this server: give the host names that clients use in --allowed-hosts"
         ));
     }
-    Ok(Some(http))
+    Ok(())
 }
 
 /// Also returns the host of the resource's URL, which clients send as `Host`.
-fn parse_oauth(values: &PValues) -> Result<Option<(McpOAuth, String)>, String> {
-    let flags = ["oidc-file", "resource-url", "allowed-users", "scopes"];
-    if !flags.iter().any(|name| values.is_set(name)) {
+fn parse_oauth(args: &McpArgs) -> Result<Option<(McpOAuth, String)>, String> {
+    let has_oauth_flags = args.oidc_file.is_some()
+        || args.resource_url.is_some()
+        || !args.allowed_users.is_empty()
+        || !args.scopes.is_empty();
+    if !has_oauth_flags {
         return Ok(None);
     }
-    let (file, resource) = (
-        COMMAND.text(values, flags[0]),
-        COMMAND.text(values, flags[1]),
-    );
-    let users = COMMAND.get_list(values, flags[2]);
-    if file.is_empty() {
+    let Some(file) = args.oidc_file.clone().and_then(non_empty_path) else {
         return Err(
             "--resource-url, --allowed-users and --scopes are for tokens: also give --oidc-file"
                 .to_owned(),
         );
-    }
+    };
+
+    let resource = args.resource_url.clone().unwrap_or_default();
     let host = resource_host(&resource).ok_or(
         "--oidc-file needs --resource-url with the URL that clients use, such as https://mcp.example.com/mcp: \
          https unless on loopback, and without a query or a fragment",
     )?;
+
     // Many issuers give a token for any audience to each of their users, so the audience alone admits too many.
+    let users: Vec<String> = list_items(&args.allowed_users).collect();
     let is_pattern =
         |user: &String| !user.is_empty() && !user.strip_suffix('*').unwrap_or(user).contains('*');
     if users.is_empty() || !users.iter().all(is_pattern) {
@@ -284,11 +254,12 @@ fn parse_oauth(values: &PValues) -> Result<Option<(McpOAuth, String)>, String> {
                 .to_owned(),
         );
     }
+
     let oauth = McpOAuth {
-        file: file.into(),
+        file,
         resource,
         users,
-        scopes: parse_scopes(&COMMAND.get_list(values, flags[3]))?,
+        scopes: parse_scopes(&args.scopes)?,
     };
     Ok(Some((oauth, host)))
 }
@@ -303,8 +274,12 @@ fn parse_scopes(lists: &[String]) -> Result<Vec<String>, String> {
         }
         Ok(scope.to_owned())
     };
-    let scopes = lists.iter().flat_map(|list| list.split_whitespace());
-    scopes.map(check).collect()
+    lists
+        .iter()
+        .flat_map(|list| list.split(','))
+        .flat_map(str::split_whitespace)
+        .map(check)
+        .collect()
 }
 
 /// The host of a valid resource identifier, without its port. An IPv6 address keeps its brackets.

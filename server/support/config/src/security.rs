@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use address::Url;
 
-use crate::{Config, Error, Values, sources::CLIENT_ALLOWED_CN};
+use crate::{Config, Error, FlagValues, config_file::CLIENT_ALLOWED_CN};
 
 /// URL schemes that use TLS.
-const SECURE: &[&str] = &["https", "unixs"];
+const TLS_SCHEMES: &[&str] = &["https", "unixs"];
 
 /// Whether a URL is served with TLS.
 pub fn is_secure(url: &Url) -> bool {
-    SECURE.contains(&url.scheme())
+    TLS_SCHEMES.contains(&url.scheme())
 }
 
 /// A certificate and its key.
@@ -56,7 +56,7 @@ pub struct TlsLimits {
     /// TLS 1.2 cipher suites by Go's names; all supported ones when empty.
     pub cipher_suites: Vec<String>,
     /// The validity of self-signed certificates, in years.
-    pub self_made_years: u32,
+    pub self_signed_years: u32,
 }
 
 /// Versions of TLS, by etcd's names.
@@ -85,61 +85,69 @@ fn invalid<T>(problem: String) -> Result<T, Error> {
 }
 
 impl Security {
-    pub(crate) fn client(v: &Values<'_>, warnings: &mut Vec<String>) -> Result<Self, Error> {
-        let mut client = Self::of(v, CLIENT, warnings)?;
-        client.allowed_cns = v.list(CLIENT_ALLOWED_CN);
-        client.check_allowed(
+    pub(crate) fn client(
+        flags: &FlagValues<'_>,
+        warnings: &mut Vec<String>,
+    ) -> Result<Self, Error> {
+        let mut client = Self::from_flags(flags, CLIENT, warnings)?;
+        client.allowed_cns = flags.list(CLIENT_ALLOWED_CN);
+        client.check_allowlists(
             "client-transport-security.allowed-cn and client-transport-security.allowed-hostname",
         )?;
-        client.check_self_made(CLIENT)?;
+        client.check_auto_tls(CLIENT)?;
         Ok(client)
     }
 
-    pub(crate) fn peer(v: &Values<'_>, warnings: &mut Vec<String>) -> Result<Self, Error> {
-        let mut peer = Self::of(v, PEER, warnings)?;
-        peer.allowed_cns = v.allowed("peer-cert-allowed-cn");
-        peer.skip_san_check = v.bool("peer-skip-client-san-verification");
-        peer.check_allowed("--peer-cert-allowed-cn and --peer-cert-allowed-hostname")?;
-        peer.check_self_made(PEER)?;
+    pub(crate) fn peer(flags: &FlagValues<'_>, warnings: &mut Vec<String>) -> Result<Self, Error> {
+        let mut peer = Self::from_flags(flags, PEER, warnings)?;
+        peer.allowed_cns = flags.allowlist("peer-cert-allowed-cn");
+        peer.skip_san_check = flags.bool("peer-skip-client-san-verification");
+        peer.check_allowlists("--peer-cert-allowed-cn and --peer-cert-allowed-hostname")?;
+        peer.check_auto_tls(PEER)?;
         Ok(peer)
     }
 
-    fn of(v: &Values<'_>, side: Side, warnings: &mut Vec<String>) -> Result<Self, Error> {
+    fn from_flags(
+        flags: &FlagValues<'_>,
+        side: Side,
+        warnings: &mut Vec<String>,
+    ) -> Result<Self, Error> {
         let Side { prefix, name } = side;
         let flag = |name: &str| format!("{prefix}{name}");
         // These flags use the side's name, not its prefix.
-        let hostnames = format!("{name}-cert-allowed-hostname");
-        let crl = format!("{name}-crl-file");
+        let hostnames_flag = format!("{name}-cert-allowed-hostname");
+        let crl_flag = format!("{name}-crl-file");
         let mut security = Self {
             certificate: parse_key_pair(
-                v,
+                flags,
                 &flag("cert-file"),
                 &flag("key-file"),
-                OptionalFiles::Neither,
+                PairKind::Main,
             )?,
             client_certificate: parse_key_pair(
-                v,
+                flags,
                 &flag("client-cert-file"),
                 &flag("client-key-file"),
-                OptionalFiles::Both,
+                PairKind::Outgoing,
             )?,
-            trusted_ca: v.path(&flag("trusted-ca-file")),
-            client_cert_auth: v.bool(&flag("client-cert-auth")),
-            crl: v.path(&crl),
+            trusted_ca: flags.path(&flag("trusted-ca-file")),
+            client_cert_auth: flags.bool(&flag("client-cert-auth")),
+            crl: flags.path(&crl_flag),
             allowed_cns: Vec::new(),
-            allowed_hostnames: v.allowed(&hostnames),
-            self_signed_pair: v.bool(&flag("auto-tls")),
+            allowed_hostnames: flags.allowlist(&hostnames_flag),
+            self_signed_pair: flags.bool(&flag("auto-tls")),
             skip_san_check: false,
         };
+
         if security.self_signed_pair && security.certificate.is_some() {
             warnings.push(format!("ignoring {name} auto TLS since certs given"));
             security.self_signed_pair = false;
         }
-        security.check_self_made(side)?;
+        security.check_auto_tls(side)?;
         Ok(security)
     }
 
-    fn check_allowed(&self, names: &str) -> Result<(), Error> {
+    fn check_allowlists(&self, names: &str) -> Result<(), Error> {
         if self.allowed_cns.is_empty() || self.allowed_hostnames.is_empty() {
             return Ok(());
         }
@@ -152,14 +160,14 @@ impl Security {
 
     /// With auto TLS, etcd ignores all access restrictions and accepts every client. That is never intended, so the
     /// combination is rejected.
-    fn check_self_made(&self, Side { prefix, name }: Side) -> Result<(), Error> {
-        let restricted = self.client_cert_auth
+    fn check_auto_tls(&self, Side { prefix, name }: Side) -> Result<(), Error> {
+        let is_restricted = self.client_cert_auth
             || self.trusted_ca.is_some()
             || self.crl.is_some()
             || self.client_certificate.is_some()
             || !self.allowed_cns.is_empty()
             || !self.allowed_hostnames.is_empty();
-        if self.self_signed_pair && restricted {
+        if self.self_signed_pair && is_restricted {
             return invalid(format!(
                 "--{prefix}auto-tls accepts any client, but other flags restrict access: give \
                  --{prefix}cert-file and --{prefix}key-file, or only --{prefix}auto-tls for {name} \
@@ -175,7 +183,7 @@ impl Security {
     }
 
     /// Adds etcd's warnings for a listener without TLS.
-    fn warn_plain(&self, url: &Url, side: Side, warnings: &mut Vec<String>) {
+    fn warn_plaintext_listener(&self, url: &Url, side: Side, warnings: &mut Vec<String>) {
         let (scheme, auth) = match side.name {
             "peer" => ("HTTP", "--peer-client-cert-auth"),
             _ => ("http or unix", "--client-cert-auth"),
@@ -183,56 +191,56 @@ impl Security {
         if self.can_listen() {
             warnings.push(format!(
                 "scheme is {scheme} while key and cert files are present; ignoring key and cert \
-                 files ({})",
-                url
+                 files ({url})"
             ));
         }
         if self.client_cert_auth {
             warnings.push(format!(
                 "scheme is {scheme} while {auth} is enabled; ignoring client cert auth for this \
-                 URL ({})",
-                url
+                 URL ({url})"
             ));
         }
     }
 }
 
-/// Which files of a pair may be absent. This selects etcd's error text.
+/// What a key pair is for. This selects etcd's error text.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OptionalFiles {
-    Neither,
-    Both,
+pub(crate) enum PairKind {
+    Main,
+    /// The separate pair of a member for its outgoing connections.
+    Outgoing,
 }
 
 pub(crate) fn parse_key_pair(
-    v: &Values<'_>,
+    flags: &FlagValues<'_>,
     cert: &str,
     key: &str,
-    absent: OptionalFiles,
+    kind: PairKind,
 ) -> Result<Option<KeyPair>, Error> {
-    let given = (v.path(cert), v.path(key));
-    let (certificate, key_file) = match given {
+    let (certificate, key_file) = match (flags.path(cert), flags.path(key)) {
         (None, None) => return Ok(None),
         (Some(certificate), Some(key)) => return Ok(Some(KeyPair { certificate, key })),
         (certificate, key) => (certificate.unwrap_or_default(), key.unwrap_or_default()),
     };
-    let (certificate, key_file) = (certificate.display(), key_file.display());
-    let words = match absent {
-        OptionalFiles::Neither => "KeyFile and CertFile must both be present",
-        OptionalFiles::Both => {
+    let problem = match kind {
+        PairKind::Main => "KeyFile and CertFile must both be present",
+        PairKind::Outgoing => {
             "ClientKeyFile and ClientCertFile must both be present or both absent"
         }
     };
     invalid(format!(
-        "{words}[key: {key_file}, cert: {certificate}]: give --{cert} and --{key} together"
+        "{problem}[key: {}, cert: {}]: give --{cert} and --{key} together",
+        key_file.display(),
+        certificate.display()
     ))
 }
 
 impl TlsLimits {
-    pub(crate) fn of(v: &Values<'_>) -> Result<Self, Error> {
-        let (min, max) = (v.text("tls-min-version"), v.text("tls-max-version"));
-        let mut versions = [&min, &max].into_iter();
-        if let Some(unknown) = versions.find(|of| !matches!(of.as_str(), "" | TLS12 | TLS13)) {
+    pub(crate) fn from_flags(flags: &FlagValues<'_>) -> Result<Self, Error> {
+        let min = flags.text("tls-min-version");
+        let max = flags.text("tls-max-version");
+        let is_known = |version: &str| matches!(version, "" | TLS12 | TLS13);
+        if let Some(unknown) = [&min, &max].into_iter().find(|version| !is_known(version)) {
             return invalid(format!(
                 "unexpected TLS version {unknown:?} (must be one of: {TLS12}, {TLS13})"
             ));
@@ -243,7 +251,8 @@ impl TlsLimits {
                  --tls-min-version or --tls-max-version"
             ));
         }
-        let cipher_suites = v.list("cipher-suites");
+
+        let cipher_suites = flags.list("cipher-suites");
         if min == TLS13 && !cipher_suites.is_empty() {
             return invalid(
                 "cipher suites cannot be configured when only TLS1.3 is enabled: leave out \
@@ -251,20 +260,22 @@ impl TlsLimits {
                     .to_owned(),
             );
         }
-        let self_made_years = v.number("self-signed-cert-validity")?;
-        let self_signed_pair = v.bool("auto-tls") || v.bool("peer-auto-tls");
-        if self_signed_pair && self_made_years == 0 {
+
+        let self_signed_years = flags.number("self-signed-cert-validity")?;
+        let self_signed_pair = flags.bool("auto-tls") || flags.bool("peer-auto-tls");
+        if self_signed_pair && self_signed_years == 0 {
             return invalid(
                 "selfSignedCertValidity is invalid,it should be greater than 0: give \
                  --self-signed-cert-validity in years"
                     .to_owned(),
             );
         }
+
         Ok(Self {
             min_is_13: min == TLS13,
             max_is_12: max == TLS12,
             cipher_suites,
-            self_made_years,
+            self_signed_years,
         })
     }
 }
@@ -278,18 +289,22 @@ pub(crate) fn check(config: &mut Config) -> Result<(), Error> {
         .chain(&config.listen_client_http)
     {
         if !is_secure(url) {
-            config.client_tls.warn_plain(url, CLIENT, &mut warnings);
+            config
+                .client_tls
+                .warn_plaintext_listener(url, CLIENT, &mut warnings);
         } else if !config.client_tls.can_listen() {
             return invalid(format!(
-                "TLS key/cert (--cert-file, --key-file) must be provided for client url {} with \
-                 HTTPS scheme",
-                url
+                "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with \
+                 HTTPS scheme"
             ));
         }
     }
+
     for url in &config.listen_peer {
         if !is_secure(url) {
-            config.peer_tls.warn_plain(url, PEER, &mut warnings);
+            config
+                .peer_tls
+                .warn_plaintext_listener(url, PEER, &mut warnings);
         } else if !config.peer_tls.can_listen() {
             return invalid(format!(
                 "cannot listen on TLS for {}: KeyFile and CertFile are not presented: give \
@@ -298,15 +313,16 @@ pub(crate) fn check(config: &mut Config) -> Result<(), Error> {
             ));
         }
     }
+
     for url in &config.listen_metrics {
         if is_secure(url) && !config.client_tls.can_listen() {
             return invalid(format!(
                 "client TLS key/cert (--cert-file, --key-file) must be provided for metrics \
-                 secure url {}",
-                url
+                 secure url {url}"
             ));
         }
     }
+
     for (security, flag) in [
         (&config.client_tls, "--trusted-ca-file"),
         (&config.peer_tls, "--peer-trusted-ca-file"),

@@ -1,14 +1,17 @@
 //! The command lines of `cairn snapshot`: the flags are those of etcdctl and etcdutl.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use crate::{
-    Client, Command, Config, Error,
+    Client, Command, Config, EarlyExit, Environment, Error,
     client::{CLIENT_FLAGS, ClientSettings, NO_EFFECT},
-    pflags::{PCommand, PFlag, PGroup, ValueType},
+    pflags::{
+        CommandSpec, FlagSpec, GroupSpec, Matches, ValueType, bool_flag, duration_flag, flag,
+        text_flag,
+    },
+    server,
 };
 
-/// The sub-command's name.
 pub(crate) const SNAPSHOT: &str = "snapshot";
 
 /// A parsed `cairn snapshot` command.
@@ -58,7 +61,7 @@ pub struct SnapshotRestore {
 const FILE: &str = "<filename>";
 
 /// Flags of `restore` that describe the member. The server has the same ones.
-const OF_MEMBER: [&str; 6] = [
+const MEMBER_FLAGS: [&str; 6] = [
     "data-dir",
     "initial-advertise-peer-urls",
     "initial-cluster",
@@ -68,114 +71,94 @@ const OF_MEMBER: [&str; 6] = [
 ];
 
 /// etcdutl waits this long for a lock on the file. Cairn takes none.
-const TIMEOUT: PFlag = PFlag::new("timeout", ValueType::Duration, "0s", NO_EFFECT);
+const TIMEOUT: FlagSpec = duration_flag("timeout", NO_EFFECT);
 /// As in etcd's tools, only `status` has formats.
-const WRITE_OUT: PFlag =
-    PFlag::new("write-out", ValueType::Text, "simple", NO_EFFECT).with_shorthand('w');
+const WRITE_OUT: FlagSpec = text_flag("write-out", NO_EFFECT)
+    .with_default("simple")
+    .with_shorthand('w');
 
 /// All commands take the client flags, though only `save` connects: scripts that were written for etcdctl 3.5 give them
 /// to each one.
-pub(crate) const COMMANDS: PGroup = PGroup {
+pub(crate) const COMMANDS: GroupSpec = GroupSpec {
     name: SNAPSHOT,
-    short: "Save, inspect, check and restore snapshots of a cluster, also those of etcdctl",
+    summary: "Save, inspect, check and restore snapshots of a cluster, also those of etcdctl",
     commands: &[
-        PCommand {
+        CommandSpec {
             group: SNAPSHOT,
             name: "save",
-            words: FILE,
-            shared: CLIENT_FLAGS,
-            short: "Save a snapshot of a running member to a file",
+            positionals: FILE,
+            global_flags: CLIENT_FLAGS,
+            summary: "Save a snapshot of a running member to a file",
             flags: &[WRITE_OUT],
         },
-        PCommand {
+        CommandSpec {
             group: SNAPSHOT,
             name: "status",
-            words: FILE,
-            shared: CLIENT_FLAGS,
-            short: "Print hash, revision, total keys, total size and version of a snapshot",
+            positionals: FILE,
+            global_flags: CLIENT_FLAGS,
+            summary: "Print hash, revision, total keys, total size and version of a snapshot",
             flags: &[
                 TIMEOUT,
-                PFlag {
-                    usage: "set the output format (fields, json, simple, table)",
+                FlagSpec {
+                    help: "set the output format (fields, json, simple, table)",
                     ..WRITE_OUT
                 },
             ],
         },
-        PCommand {
+        CommandSpec {
             group: SNAPSHOT,
             name: "verify",
-            words: FILE,
-            shared: CLIENT_FLAGS,
-            short: "Check the SHA-256, every page and every row of a snapshot",
+            positionals: FILE,
+            global_flags: CLIENT_FLAGS,
+            summary: "Check the SHA-256, every page and every row of a snapshot",
             flags: &[TIMEOUT, WRITE_OUT],
         },
-        PCommand {
+        CommandSpec {
             group: SNAPSHOT,
             name: "restore",
-            words: FILE,
-            shared: CLIENT_FLAGS,
-            short: "Create the data directory of a member of a new cluster from a snapshot",
+            positionals: FILE,
+            global_flags: CLIENT_FLAGS,
+            summary: "Create the data directory of a member of a new cluster from a snapshot",
             flags: &[
-                PFlag::new(
+                flag(
                     "bump-revision",
                     ValueType::Uint,
-                    "0",
                     "How much to increase the latest revision after restore",
                 ),
-                PFlag::new(
-                    "data-dir",
-                    ValueType::Text,
-                    "",
-                    "Path to the output data directory",
-                ),
-                PFlag::new(
+                text_flag("data-dir", "Path to the output data directory"),
+                text_flag(
                     "initial-advertise-peer-urls",
-                    ValueType::Text,
-                    "http://localhost:2380",
                     "List of this member's peer URLs to advertise to the rest of the cluster",
-                ),
-                PFlag::new(
+                )
+                .with_default("http://localhost:2380"),
+                text_flag(
                     "initial-cluster",
-                    ValueType::Text,
-                    "default=http://localhost:2380",
                     "Initial cluster configuration for restore bootstrap",
-                ),
-                PFlag::new(
+                )
+                .with_default("default=http://localhost:2380"),
+                text_flag(
                     "initial-cluster-token",
-                    ValueType::Text,
-                    "etcd-cluster",
                     "Initial cluster token for the etcd cluster during restore bootstrap",
-                ),
-                PFlag::new(
+                )
+                .with_default("etcd-cluster"),
+                flag(
                     "initial-memory-map-size",
                     ValueType::Uint,
-                    "0",
                     "No effect: files are not mapped into memory",
                 ),
-                PFlag::new(
+                bool_flag(
                     "mark-compacted",
-                    ValueType::Bool,
-                    "false",
                     "Mark the latest revision after restore as the point of scheduled compaction \
                      (required if --bump-revision > 0, disallowed otherwise)",
                 ),
-                PFlag::new(
-                    "name",
-                    ValueType::Text,
-                    "default",
-                    "Human-readable name for this member",
-                ),
-                PFlag::new(
+                text_flag("name", "Human-readable name for this member").with_default("default"),
+                bool_flag(
                     "skip-hash-check",
-                    ValueType::Bool,
-                    "false",
                     "Ignore snapshot integrity hash value (required if copied from data directory)",
                 ),
                 TIMEOUT,
-                PFlag::new(
+                text_flag(
                     "wal-dir",
-                    ValueType::Text,
-                    "",
                     "Path to the WAL directory (use --data-dir if none given)",
                 ),
                 WRITE_OUT,
@@ -185,18 +168,14 @@ pub(crate) const COMMANDS: PGroup = PGroup {
 };
 
 /// Parses the arguments after `snapshot`.
-pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Command, Error> {
-    let (command, values) = match COMMANDS.parse(args)? {
-        Ok(parsed) => parsed,
-        Err(said) => return Ok(said),
-    };
-    let task = match command.name {
+pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, EarlyExit> {
+    let (command, matches) = COMMANDS.parse(args)?;
+    let task = match command {
         "save" => {
-            let client = Box::new(Client::of(command, &values, env)?);
+            let client = Box::new(Client::from_pflags(&matches, env)?);
             // Saving has no timeout unless one was set explicitly.
             let settings = ClientSettings {
-                command,
-                values: &values,
+                matches: &matches,
                 env,
             };
             let limit = settings
@@ -205,33 +184,32 @@ pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<C
             SnapshotTask::Save { client, limit }
         }
         "status" => SnapshotTask::Status {
-            write_out: command.text(&values, "write-out"),
+            write_out: matches.text("write-out"),
         },
         "verify" => SnapshotTask::Verify,
-        _ => {
-            let given = OF_MEMBER.map(|name| (name, command.text(&values, name)));
-            let given = given.iter().filter(|(_, value)| !value.is_empty());
-            SnapshotTask::Restore(Box::new(SnapshotRestore {
-                member: member(given.map(|(name, value)| format!("--{name}={value}")))?,
-                skip_hash_check: command.get_bool(&values, "skip-hash-check"),
-                bump_revision: command
-                    .get_integer(&values, "bump-revision")
-                    .try_into()
-                    .unwrap_or_default(),
-                mark_compacted: command.get_bool(&values, "mark-compacted"),
-            }))
-        }
+        _ => SnapshotTask::Restore(Box::new(SnapshotRestore {
+            member: read_member(&matches)?,
+            skip_hash_check: matches.bool("skip-hash-check"),
+            bump_revision: matches.integer("bump-revision").unsigned_abs(),
+            mark_compacted: matches.bool("mark-compacted"),
+        })),
     };
+
     Ok(Command::Snapshot(Box::new(Snapshot {
-        files: values.words,
+        files: matches.positionals,
         task,
     })))
 }
 
-/// The configuration of a server with these flags.
-fn member(flags: impl Iterator<Item = String>) -> Result<Config, Error> {
+/// The configuration that a server would have with the [`MEMBER_FLAGS`] of this command line.
+fn read_member(matches: &Matches) -> Result<Config, Error> {
+    let args = MEMBER_FLAGS
+        .iter()
+        .filter(|name| !matches.text(name).is_empty())
+        .map(|name| format!("--{name}={}", matches.text(name)))
+        .collect();
     let no_file = |_: &str| Err(std::io::ErrorKind::NotFound.into());
-    match crate::parse(flags, std::iter::empty(), no_file) {
+    match server::parse(args, &Environment::new(), no_file) {
         Ok(Command::Run(config)) => Ok(*config),
         Ok(_) => Err(Error::Command(
             "Error: these flags do not describe a member".to_owned(),
@@ -245,10 +223,7 @@ mod tests {
     use super::*;
 
     fn run(args: &[&str], env: &[(&str, &str)]) -> Result<Command, Error> {
-        let args: Vec<String> = args.iter().map(|&arg| arg.to_owned()).collect();
-        let env = env.iter();
-        let env = env.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        parse(&args, &env.collect())
+        crate::tests::run(&[&[SNAPSHOT], args].concat(), env, "")
     }
 
     fn snapshot(args: &[&str], env: &[(&str, &str)]) -> Snapshot {
@@ -259,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_has_the_defaults_of_etcdutl() {
+    fn restore_defaults_match_etcdutl() {
         let restore = |args: &[&str]| match snapshot(&[&["restore", "f"], args].concat(), &[]) {
             Snapshot {
                 files,
@@ -270,7 +245,7 @@ mod tests {
         let plain = restore(&[]);
         assert_eq!(plain.member.data_dir.to_str(), Some("default.etcd"));
         assert_eq!(plain.member.cluster_token, "etcd-cluster");
-        assert_eq!(plain.member.check_founding(), Ok(()));
+        assert_eq!(plain.member.check_bootstrap(), Ok(()));
         assert!(!plain.skip_hash_check && !plain.mark_compacted);
         let given = restore(&[
             "--name=a",
@@ -284,12 +259,12 @@ mod tests {
         ]);
         assert_eq!(given.member.data_dir.to_str(), Some("a.etcd"));
         assert_eq!(given.member.initial_cluster.len(), 2);
-        assert_eq!(given.member.check_founding(), Ok(()));
+        assert_eq!(given.member.check_bootstrap(), Ok(()));
         assert_eq!((given.bump_revision, given.mark_compacted), (7, true));
     }
 
     #[test]
-    fn a_snapshot_takes_as_long_as_it_takes_unless_a_limit_is_set() {
+    fn save_has_no_timeout_by_default() {
         let limit = |args: &[&str], env| match snapshot(args, env).task {
             SnapshotTask::Save { limit, .. } => limit,
             other => panic!("{other:?}"),
@@ -302,8 +277,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
-        for (args, part) in [
+    fn invalid_command_or_flag_is_refused() {
+        for (args, expected) in [
             (&["keep"][..], "no command \"keep\""),
             (&["status", "f", "--nonsense"], "unknown flag: --nonsense"),
             (
@@ -313,11 +288,17 @@ mod tests {
         ] {
             match run(args, &[]) {
                 Err(Error::Command(text)) => {
-                    assert!(text.starts_with("Error: ") && text.contains(part), "{text}");
+                    assert!(
+                        text.starts_with("Error: ") && text.contains(expected),
+                        "{text}"
+                    );
                 }
                 other => panic!("{args:?}: {other:?}"),
             }
         }
-        assert!(matches!(run(&["restore", "-h"], &[]), Ok(Command::Say(_))));
+        assert!(matches!(
+            run(&["restore", "-h"], &[]),
+            Ok(Command::Print(_))
+        ));
     }
 }

@@ -9,18 +9,19 @@ const LETTERS_PER_EDIT: usize = 3;
 pub(crate) fn closest<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let word = word.to_lowercase();
     let max_edits = MAX_EDITS.min(word.len() / LETTERS_PER_EDIT);
-    let names = names.into_iter();
-    let scored = names.map(|name| (strsim::osa_distance(&word, name), name));
-    let near = scored
-        .filter(|(edits, name)| *edits <= max_edits || max_edits > 0 && name.starts_with(&word));
-    near.min().map(|(_, name)| name)
+    names
+        .into_iter()
+        .map(|name| (strsim::osa_distance(&word, name), name))
+        .filter(|(edits, name)| *edits <= max_edits || max_edits > 0 && name.starts_with(&word))
+        .min()
+        .map(|(_, name)| name)
 }
 
-/// What follows an error that has no final period. It is empty if nothing is `meant`.
-pub(crate) fn suggest(meant: impl IntoIterator<Item = String>) -> String {
-    let meant: Vec<String> = meant.into_iter().collect();
-    if meant.is_empty() {
+/// The question that follows an error without a final period. It is empty if there are no `suggestions`.
+pub(crate) fn suggest(suggestions: impl IntoIterator<Item = String>) -> String {
+    let suggestions: Vec<String> = suggestions.into_iter().collect();
+    if suggestions.is_empty() {
         return String::new();
     }
-    format!(". Did you mean '{}'?", meant.join("' or '"))
+    format!(". Did you mean '{}'?", suggestions.join("' or '"))
 }

@@ -3,8 +3,8 @@
 use std::{path::PathBuf, time::Duration};
 
 use crate::{
-    Command, Error,
-    pflags::{PCommand, PFlag, START, ValueType},
+    Command, EarlyExit,
+    pflags::{CommandSpec, START, ValueType, bool_flag, duration_flag, flag, text_flag},
 };
 
 /// The settings of the TCP gateway, which forwards each client connection to a member.
@@ -26,56 +26,38 @@ pub struct TcpGateway {
     pub trusted_ca: Option<PathBuf>,
 }
 
-/// The sub-command's name.
 pub(crate) const GATEWAY: &str = "gateway";
 
-const COMMAND: PCommand = PCommand {
+pub(crate) const COMMAND: CommandSpec = CommandSpec {
     group: GATEWAY,
     name: START,
-    words: "",
-    shared: &[],
-    short: "start the gateway",
+    positionals: "",
+    global_flags: &[],
+    summary: "start the gateway",
     flags: &[
-        PFlag::new(
+        text_flag(
             "discovery-srv",
-            ValueType::Text,
-            "",
             "DNS domain used to bootstrap initial cluster",
         ),
-        PFlag::new(
+        text_flag(
             "discovery-srv-name",
-            ValueType::Text,
-            "",
             "service name to query when using DNS discovery",
         ),
-        PFlag::new(
+        flag(
             "endpoints",
-            ValueType::Texts,
-            "127.0.0.1:2379",
+            ValueType::List,
             "comma separated etcd cluster endpoints",
-        ),
-        PFlag::new(
-            "insecure-discovery",
-            ValueType::Bool,
-            "false",
-            "accept insecure SRV records",
-        ),
-        PFlag::new(
-            "listen-addr",
-            ValueType::Text,
-            "127.0.0.1:23790",
-            "listen address",
-        ),
-        PFlag::new(
+        )
+        .with_default("127.0.0.1:2379"),
+        bool_flag("insecure-discovery", "accept insecure SRV records"),
+        text_flag("listen-addr", "listen address").with_default("127.0.0.1:23790"),
+        duration_flag(
             "retry-delay",
-            ValueType::Duration,
-            "1m0s",
             "duration of delay before retrying failed endpoints",
-        ),
-        PFlag::new(
+        )
+        .with_default("1m0s"),
+        text_flag(
             "trusted-ca-file",
-            ValueType::Text,
-            "",
             "path to the client server TLS CA file for verifying the discovered endpoints when \
              discovery-srv is provided.",
         ),
@@ -83,40 +65,37 @@ const COMMAND: PCommand = PCommand {
 };
 
 /// Parses the arguments after `gateway`.
-pub(crate) fn parse(args: &[String]) -> Result<Command, Error> {
-    let values = match COMMAND.of_group(args)? {
-        Ok(values) => values,
-        Err(said) => return Ok(said),
-    };
-    let text = |name| COMMAND.text(&values, name);
-    let trusted_ca = text("trusted-ca-file");
+pub(crate) fn parse(args: &[String]) -> Result<Command, EarlyExit> {
+    let matches = COMMAND.parse_start(args)?;
     Ok(Command::TcpGateway(TcpGateway {
-        listen_addr: text("listen-addr"),
-        endpoints: COMMAND.get_list(&values, "endpoints"),
-        discovery_srv: text("discovery-srv"),
-        discovery_srv_name: text("discovery-srv-name"),
-        insecure_discovery: COMMAND.get_bool(&values, "insecure-discovery"),
-        retry_delay: COMMAND.duration(&values, "retry-delay"),
-        trusted_ca: (!trusted_ca.is_empty()).then(|| PathBuf::from(trusted_ca)),
+        listen_addr: matches.text("listen-addr"),
+        endpoints: matches.list("endpoints"),
+        discovery_srv: matches.text("discovery-srv"),
+        discovery_srv_name: matches.text("discovery-srv-name"),
+        insecure_discovery: matches.bool("insecure-discovery"),
+        retry_delay: matches.duration("retry-delay"),
+        trusted_ca: matches.path("trusted-ca-file"),
     }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Error;
 
     fn run(args: &[&str]) -> Result<Command, Error> {
-        parse(&args.iter().map(|&arg| arg.to_owned()).collect::<Vec<_>>())
+        crate::tests::run(&[&[GATEWAY], args].concat(), &[], "")
     }
 
     #[test]
-    fn flags_are_those_of_etcds_command() {
+    fn flags_and_defaults_match_etcd() {
         let Ok(Command::TcpGateway(gateway)) = run(&["start"]) else {
             panic!("no gateway")
         };
         assert_eq!(gateway.endpoints, ["127.0.0.1:2379"]);
         assert_eq!(gateway.retry_delay, Duration::from_secs(60));
         assert_eq!(gateway.trusted_ca, None);
+
         let given = [
             "start",
             "--listen-addr=127.0.0.1:1",
@@ -134,22 +113,25 @@ mod tests {
         assert_eq!(gateway.endpoints, ["a:1", "b:2", "c:3"]);
         assert!(gateway.insecure_discovery);
         assert_eq!(gateway.retry_delay, Duration::from_millis(1500));
-        // Flags may come before `start`.
-        for before in [
+    }
+
+    #[test]
+    fn flags_may_precede_start() {
+        for args in [
             &["--endpoints=a:1", "start"][..],
             &["--endpoints", "a:1", "start"],
             &["--insecure-discovery=true", "start", "--endpoints=a:1"],
             &["--endpoints", "start", "start", "--endpoints=a:1"],
         ] {
-            let Ok(Command::TcpGateway(gateway)) = run(before) else {
-                panic!("{before:?}")
+            let Ok(Command::TcpGateway(gateway)) = run(args) else {
+                panic!("{args:?}")
             };
-            assert_eq!(gateway.endpoints.last().unwrap(), "a:1", "{before:?}");
+            assert_eq!(gateway.endpoints.last().unwrap(), "a:1", "{args:?}");
         }
     }
 
     #[test]
-    fn what_is_not_understood_is_said_with_the_usage() {
+    fn invalid_flag_error_includes_usage() {
         for (args, expected) in [
             (&["start", "--nonsense"][..], "unknown flag: --nonsense"),
             (
@@ -171,41 +153,41 @@ mod tests {
                  parsing \"x\": invalid syntax",
             ),
         ] {
-            let Err(Error::Command(said)) = run(args) else {
+            let Err(Error::Command(message)) = run(args) else {
                 panic!("{args:?} is taken")
             };
             assert!(
-                said.starts_with(&format!("Error: {expected}\nUsage:\n")),
-                "{said}"
+                message.starts_with(&format!("Error: {expected}\nUsage:\n")),
+                "{message}"
             );
-            assert!(said.ends_with(expected), "{said}");
+            assert!(message.ends_with(expected), "{message}");
         }
     }
 
     #[test]
-    fn a_switch_before_the_command_hides_it_as_in_etcd() {
+    fn boolean_before_start_fails_as_in_etcd() {
         for args in [
             &["--insecure-discovery", "start", "--endpoints=a:1"][..],
             &["--insecure-discovery", "start"],
         ] {
-            let Err(Error::Command(said)) = run(args) else {
+            let Err(Error::Command(message)) = run(args) else {
                 panic!("{args:?} is taken")
             };
             let expected =
                 "Error: unknown flag: --insecure-discovery\nUsage:\n  cairn gateway [command]";
-            assert!(said.starts_with(expected), "{said}");
+            assert!(message.starts_with(expected), "{message}");
         }
     }
 
     #[test]
-    fn half_a_command_is_answered_with_help() {
+    fn missing_start_prints_help() {
         for args in [&[][..], &["-h"], &["word"], &["word", "start"]] {
-            let Ok(Command::Say(text)) = run(args) else {
+            let Ok(Command::Print(text)) = run(args) else {
                 panic!("{args:?}")
             };
             assert!(text.contains("Available Commands"), "{text}");
         }
-        let Ok(Command::Say(text)) = run(&["start", "--help"]) else {
+        let Ok(Command::Print(text)) = run(&["start", "--help"]) else {
             panic!("no help")
         };
         assert!(text.starts_with("start the gateway\n\nUsage:\n  cairn gateway start [flags]"));

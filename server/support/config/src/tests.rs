@@ -4,7 +4,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use crate::{Command, Config, Error, FLAGS, parse, values};
 
-fn run(args: &[&str], env: &[(&str, &str)], file: &str) -> Result<Command, Error> {
+/// Parses a command line. `file` is the content of any config file that it names.
+pub(crate) fn run(args: &[&str], env: &[(&str, &str)], file: &str) -> Result<Command, Error> {
     let args = args.iter().map(|&arg| arg.to_owned());
     let env = env
         .iter()
@@ -19,8 +20,14 @@ fn config(args: &[&str]) -> Config {
     }
 }
 
+#[track_caller]
+fn assert_refused(args: &[&str], expected: &str) {
+    let error = run(args, &[], "").unwrap_err().to_string();
+    assert!(error.contains(expected), "{args:?}: {error}");
+}
+
 #[test]
-fn there_are_etcds_113_flags_and_each_default_is_a_value() {
+fn all_etcd_flags_have_valid_defaults() {
     // Besides these there are --config-file, --version and --help.
     let names: BTreeSet<&str> = FLAGS.iter().map(|flag| flag.name).collect();
     assert_eq!(names.len(), FLAGS.len());
@@ -35,7 +42,7 @@ fn there_are_etcds_113_flags_and_each_default_is_a_value() {
 }
 
 #[test]
-fn the_defaults_are_etcds() {
+fn defaults_match_etcd() {
     let config = config(&[]);
     assert_eq!(config.data_dir.to_str(), Some("default.etcd"));
     assert_eq!(config.election_ticks, 10);
@@ -48,7 +55,7 @@ fn the_defaults_are_etcds() {
 }
 
 #[test]
-fn a_check_names_what_it_reads() {
+fn check_requires_data_dir_and_valid_format() {
     for args in [
         &["check", "--data-dir=d", "-w", "json"][..],
         &["check", "-w=json", "--data-dir", "d"],
@@ -79,7 +86,7 @@ fn a_check_names_what_it_reads() {
 }
 
 #[test]
-fn checks_of_corruption_are_switched_on_as_in_etcd() {
+fn feature_gates_enable_corruption_checks() {
     let off = config(&["--compact-hash-check-time=5s"]);
     assert_eq!(off.compact_hash_check_time, None);
     assert!(!off.initial_corrupt_check && off.corrupt_check_time.is_zero());
@@ -98,7 +105,7 @@ fn checks_of_corruption_are_switched_on_as_in_etcd() {
 }
 
 #[test]
-fn flags_are_written_as_in_go() {
+fn flags_accept_go_syntax() {
     for args in [
         &["--name=n"][..],
         &["-name=n"],
@@ -117,81 +124,89 @@ fn flags_are_written_as_in_go() {
 }
 
 #[test]
-fn what_is_wrong_is_said() {
-    let check = |args: &[&str], expected: &str| {
-        let error = run(args, &[], "").unwrap_err().to_string();
-        assert!(error.contains(expected), "{args:?}: {error}");
-    };
-    check(&["--nonsense"], "flag provided but not defined: -nonsense");
-    check(
+fn malformed_flags_are_refused() {
+    assert_refused(&["--nonsense"], "flag provided but not defined: -nonsense");
+    assert_refused(
         &["--experimental-name=n"],
         "not defined: -experimental-name",
     );
-    check(
+    assert_refused(
         &["--experimental-corrupt-check-time=x"],
         "for flag -experimental-corrupt-check-time",
     );
-    check(&["start"], "\"start\" is not a valid flag");
-    check(&["--", "--name=n"], "\"--name=n\" is not a valid flag");
-    check(&["--snapshot", "5"], "\"5\" is not a valid flag");
-    check(&["--name"], "flag needs an argument: -name");
-    check(
+    assert_refused(&["start"], "\"start\" is not a valid flag");
+    assert_refused(&["--", "--name=n"], "\"--name=n\" is not a valid flag");
+    assert_refused(&["--snapshot", "5"], "\"5\" is not a valid flag");
+    assert_refused(&["--name"], "flag needs an argument: -name");
+    assert_refused(
         &["--heartbeat-interval", "x"],
         "invalid value \"x\" for flag -heartbeat-interval: parse error",
     );
-    check(&["--pre-vote", "false"], "\"false\" is not a valid flag");
-    check(
+    assert_refused(&["--pre-vote", "false"], "\"false\" is not a valid flag");
+}
+
+#[test]
+fn inconsistent_settings_are_refused() {
+    assert_refused(
         &["--election-timeout=400"],
         "--election-timeout[400ms] should be at least as 5 times as --heartbeat-interval[100ms]",
     );
-    check(&["--election-timeout=60000"], "is too long");
-    check(
+    assert_refused(&["--election-timeout=60000"], "is too long");
+    assert_refused(
         &["--compact-hash-check-time=0s"],
         "--compact-hash-check-time must be >0 (set to 0s)",
     );
-    check(
+    assert_refused(
         &["--listen-client-urls=http://127.0.0.1:1"],
         "--advertise-client-urls is required when --listen-client-urls is set explicitly",
     );
-    check(
+    assert_refused(
         &["--listen-peer-urls=http://example.com:1"],
         "expected IP in URL for binding",
     );
-    check(
+    assert_refused(
         &["--listen-peer-urls=https://127.0.0.1:1"],
         "cannot listen on TLS for 127.0.0.1:1: KeyFile and CertFile are not presented",
     );
-    check(
+    assert_refused(
         &["--listen-peer-urls=https://example.com:1"],
         "expected IP in URL for binding",
     );
-    check(
+}
+
+#[test]
+fn invalid_values_are_refused() {
+    assert_refused(
         &["--discovery-proxy=http://a:1"],
         "flag provided but not defined: -discovery-proxy: it was removed",
     );
-    check(
+    assert_refused(
         &["--cors=http://a.example"],
         "URL address does not have the form \"host:port\": http://a.example",
     );
-    check(
+    assert_refused(
         &["--cors=http://a.example:80,*"],
         "invalid value \"http://a.example:80,*\" for flag -cors",
     );
-    check(
+    assert_refused(
         &["--listen-client-http-urls=http://localhost:2379"],
         "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url \
          http://localhost:2379",
     );
-    check(&["--log-level=loud"], "expected one of: debug, info");
-    check(
+    assert_refused(&["--log-level=loud"], "expected one of: debug, info");
+    assert_refused(
         &["--feature-gates=LeaseCheckpointPersist=true"],
         "enabling feature gate LeaseCheckpointPersist requires enabling feature gate \
          LeaseCheckpoint",
     );
-    check(
+    assert_refused(
         &["--listen-peer-urls=http://127.0.0.1:1/"],
         "URL must not contain a path: http://127.0.0.1:1/",
     );
+}
+
+#[test]
+fn invalid_tracing_settings_are_refused() {
     for (rate, expected) in [
         ("-1", "(tracing sampling rate must be positive)"),
         (
@@ -200,7 +215,7 @@ fn what_is_wrong_is_said() {
         ),
     ] {
         let rate = format!("--distributed-tracing-sampling-rate={rate}");
-        check(&["--enable-distributed-tracing", &rate], expected);
+        assert_refused(&["--enable-distributed-tracing", &rate], expected);
         assert_eq!(config(&[&rate]).tracing, None);
     }
     for address in [
@@ -211,7 +226,7 @@ fn what_is_wrong_is_said() {
         "a:1,b:2",
     ] {
         let address = format!("--distributed-tracing-address={address}");
-        check(
+        assert_refused(
             &["--enable-distributed-tracing", &address],
             "host and port alone",
         );
@@ -219,7 +234,7 @@ fn what_is_wrong_is_said() {
 }
 
 #[test]
-fn the_environment_fills_in_and_never_shadows() {
+fn variables_set_flags_unless_both_are_given() {
     let env = [
         ("ETCD_DISCOVERY_PASSWORD", "p"),
         ("ETCD_DISCOVERY_PROXY", "http://a:1"),
@@ -252,13 +267,14 @@ fn the_environment_fills_in_and_never_shadows() {
         }
         other => panic!("{other:?}"),
     }
+
     let error = run(&["--name=m"], &env, "").unwrap_err().to_string();
     assert!(error.starts_with("conflicting environment variable \"ETCD_NAME\" is shadowed"));
     assert!(run(&[], &[("ETCD_PRE_VOTE", "maybe")], "").is_err());
 }
 
 #[test]
-fn a_file_stands_alone() {
+fn config_file_overrides_flags_and_variables() {
     let file = "name: f\nheartbeat-interval: 50\nwatch-progress-notify-interval: 5000000000\n\
                 log-outputs: [stderr]\nauto-compaction-retention: \"0\"\nnonsense: 1\n\
                 client-transport-security:\n  client-cert-auth: false\n  cert-file:\n";
@@ -284,7 +300,7 @@ fn a_file_stands_alone() {
 }
 
 #[test]
-fn nothing_and_zero_mean_what_they_mean_to_etcd() {
+fn empty_and_zero_values_match_etcd() {
     let zeros = config(&[
         "--max-concurrent-streams=0",
         "--watch-progress-notify-interval=0s",
@@ -295,7 +311,7 @@ fn nothing_and_zero_mean_what_they_mean_to_etcd() {
     assert_eq!(zeros.max_concurrent_streams, u32::MAX);
     assert_eq!(zeros.progress_interval.as_secs(), 600);
     assert_eq!(zeros.warning_unary_request.as_millis(), 300);
-    assert_eq!(zeros.check_founding(), Ok(()));
+    assert_eq!(zeros.check_bootstrap(), Ok(()));
 
     // What a launcher passes when its variables are not set.
     let urls = "http://127.0.0.1:1";
@@ -309,7 +325,8 @@ fn nothing_and_zero_mean_what_they_mean_to_etcd() {
     assert_eq!(empty.listen_client, [urls.parse::<crate::Url>().unwrap()]);
     assert_eq!(empty.advertise_client, ["http://localhost:2379"]);
     assert_eq!(empty.listen_peer, zeros.listen_peer);
-    assert!(config(&["--name="]).check_founding().is_err());
+    assert!(config(&["--name="]).check_bootstrap().is_err());
+
     // But an empty allowlist allows nothing.
     let closed = config(&["--host-whitelist=", "--peer-cert-allowed-cn="]);
     assert_eq!(closed.host_whitelist, [String::new()].into());
@@ -336,23 +353,20 @@ fn nothing_and_zero_mean_what_they_mean_to_etcd() {
     assert!(!sparse.join && sparse.log.json);
 
     // A member with data does not need the flag, so the error is deferred.
-    let unread = config(&["--initial-cluster=x"]);
-    let bad = unread.check_founding().unwrap_err().to_string();
+    let malformed = config(&["--initial-cluster=x"]);
+    let bad = malformed.check_bootstrap().unwrap_err().to_string();
     assert!(bad.contains("does not have the form name=URL"), "{bad}");
 }
 
-const PAIR: [&str; 2] = ["--cert-file=c.pem", "--key-file=k.pem"];
+const KEY_PAIR: [&str; 2] = ["--cert-file=c.pem", "--key-file=k.pem"];
 const HTTPS: [&str; 2] = [
     "--listen-client-urls=https://127.0.0.1:1",
     "--advertise-client-urls=https://127.0.0.1:1",
 ];
 
 #[test]
-fn what_would_leave_connections_unsafe_is_said_in_etcds_words() {
-    let check = |args: &[&[&str]], expected: &str| {
-        let error = run(&args.concat(), &[], "").unwrap_err().to_string();
-        assert!(error.contains(expected), "{args:?}: {error}");
-    };
+fn unsafe_tls_settings_are_refused() {
+    let check = |groups: &[&[&str]], expected: &str| assert_refused(&groups.concat(), expected);
     check(
         &[&HTTPS],
         "TLS key/cert (--cert-file, --key-file) must be provided for client url \
@@ -363,7 +377,7 @@ fn what_would_leave_connections_unsafe_is_said_in_etcds_words() {
         "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url",
     );
     check(
-        &[&HTTPS, &PAIR[..1]],
+        &[&HTTPS, &KEY_PAIR[..1]],
         "KeyFile and CertFile must both be present[key: , cert: c.pem]: give --cert-file and \
          --key-file together",
     );
@@ -373,7 +387,7 @@ fn what_would_leave_connections_unsafe_is_said_in_etcds_words() {
          --peer-key-file together",
     );
     check(
-        &[&PAIR, &["--client-key-file=k"]],
+        &[&KEY_PAIR, &["--client-key-file=k"]],
         "ClientKeyFile and ClientCertFile must both be present or both absent[key: k, cert: ]",
     );
     check(
@@ -384,13 +398,14 @@ fn what_would_leave_connections_unsafe_is_said_in_etcds_words() {
         "AllowedCNs and AllowedHostnames are mutually exclusive (cns=[\"a\"], \
          hostnames=[\"b\", \"c\"])",
     );
-    for more in [
+
+    for extra in [
         "--client-cert-auth",
         "--trusted-ca-file=ca",
         "--client-crl-file=crl",
         "--client-cert-allowed-hostname=h",
     ] {
-        check(&[&["--auto-tls", more]], "--auto-tls accepts any client");
+        check(&[&["--auto-tls", extra]], "--auto-tls accepts any client");
     }
     check(
         &[&["--peer-auto-tls", "--peer-cert-allowed-cn=a"]],
@@ -408,6 +423,7 @@ fn what_would_leave_connections_unsafe_is_said_in_etcds_words() {
         &[&["--tls-min-version=TLS1.3", "--cipher-suites=X"]],
         "cipher suites cannot be configured when only TLS1.3 is enabled",
     );
+
     let file = "client-transport-security: {allowed-cn: [a], allowed-hostname: [b]}";
     let error = run(&["--config-file=x"], &[], file)
         .unwrap_err()
@@ -418,7 +434,7 @@ fn what_would_leave_connections_unsafe_is_said_in_etcds_words() {
 }
 
 #[test]
-fn a_file_says_more_of_clients_than_flags_can() {
+fn config_file_sets_allowed_client_cns() {
     let file = "client-transport-security: {cert-file: c, key-file: k, client-cert-auth: true, \
                 trusted-ca-file: ca, allowed-cn: [a, b]}";
     let Ok(Command::Run(config)) = run(&["--config-file=x"], &[], file) else {
@@ -434,7 +450,7 @@ fn a_file_says_more_of_clients_than_flags_can() {
 }
 
 #[test]
-fn a_file_has_sections_for_sockets_and_nothing_of_old_discovery() {
+fn config_file_sets_sockets_and_ignores_v2_discovery() {
     let file = "socket-options: {reuse-port: true, reuse-address: true}\n\
                 discovery: x\ndiscovery-fallback: proxy\ndiscovery-proxy: x\n";
     let Ok(Command::Run(config)) = run(&["--config-file=x"], &[], file) else {
@@ -445,7 +461,7 @@ fn a_file_has_sections_for_sockets_and_nothing_of_old_discovery() {
 }
 
 #[test]
-fn logs_turn_only_in_one_file() {
+fn log_rotation_requires_single_file() {
     let rotated = config(&["--enable-log-rotation", "--log-outputs=stderr,a.log,a.log"]);
     assert_eq!(rotated.log.outputs, ["stderr", "a.log"]);
     assert_eq!(rotated.log.rotation.unwrap().megabytes, 100);
@@ -473,7 +489,7 @@ fn logs_turn_only_in_one_file() {
 }
 
 #[test]
-fn silent_connections_of_members_are_kept_for_5_seconds_at_least() {
+fn peer_timeouts_are_raised_to_minimum() {
     let given = config(&["--raft-read-timeout=1s", "--raft-write-timeout=7s"]);
     assert_eq!(given.raft_read_timeout, Duration::from_secs(5));
     assert_eq!(given.raft_write_timeout, Duration::from_secs(7));
@@ -482,18 +498,23 @@ fn silent_connections_of_members_are_kept_for_5_seconds_at_least() {
             .warnings
             .contains(&"raft-read-timeout increased to minimum value: 5s".to_owned())
     );
-    let extensive = config(&["--metrics=extensive", "--memory-mlock"]);
-    assert!(extensive.extensive_metrics && extensive.memory_mlock);
-    assert!(!given.extensive_metrics && !given.memory_mlock);
 }
 
 #[test]
-fn both_sides_are_secured_by_their_own_flags() {
+fn extensive_metrics_and_mlock_are_opt_in() {
+    let default = config(&[]);
+    let extensive = config(&["--metrics=extensive", "--memory-mlock"]);
+    assert!(extensive.extensive_metrics && extensive.memory_mlock);
+    assert!(!default.extensive_metrics && !default.memory_mlock);
+}
+
+#[test]
+fn client_and_peer_tls_use_separate_flags() {
     let config = config(&[
         HTTPS[0],
         HTTPS[1],
-        PAIR[0],
-        PAIR[1],
+        KEY_PAIR[0],
+        KEY_PAIR[1],
         "--client-cert-auth",
         "--trusted-ca-file=ca.pem",
         "--client-crl-file=crl",
@@ -510,6 +531,7 @@ fn both_sides_are_secured_by_their_own_flags() {
         "--cipher-suites=X,Y",
     ]);
     assert_eq!(config.warnings, [] as [&str; 0]);
+
     let client = &config.client_tls;
     assert_eq!(
         client.certificate.as_ref().unwrap().key.to_str(),
@@ -517,9 +539,10 @@ fn both_sides_are_secured_by_their_own_flags() {
     );
     assert_eq!(client.allowed_hostnames, ["a", "b"]);
     assert!(client.client_cert_auth && client.crl.is_some());
+
     let peer = &config.peer_tls;
-    let shown = peer.client_certificate.as_ref().unwrap();
-    assert_eq!(shown.certificate.to_str(), Some("pcc"));
+    let outgoing = peer.client_certificate.as_ref().unwrap();
+    assert_eq!(outgoing.certificate.to_str(), Some("pcc"));
     assert_eq!(peer.allowed_cns, ["n"]);
     assert!(peer.skip_san_check && !peer.client_cert_auth && peer.trusted_ca.is_none());
     assert!(config.tls.max_is_12 && !config.tls.min_is_13);
@@ -527,10 +550,10 @@ fn both_sides_are_secured_by_their_own_flags() {
 }
 
 #[test]
-fn what_is_ignored_beside_plain_listeners_is_said() {
+fn tls_flags_on_plaintext_listeners_warn() {
     let ignored = config(&[
-        PAIR[0],
-        PAIR[1],
+        KEY_PAIR[0],
+        KEY_PAIR[1],
         "--client-cert-auth",
         "--trusted-ca-file=ca",
         "--auto-tls",
@@ -548,6 +571,7 @@ fn what_is_ignored_beside_plain_listeners_is_said() {
          by one of the system's CAs is accepted",
     ];
     assert_eq!(ignored.warnings, expected);
+
     let file = "peer-transport-security: {cert-file: c, key-file: k, client-cert-file: cc, \
                 client-key-file: ck, allowed-cn: [a, b], skip-client-san-verification: true}";
     let Ok(Command::Run(config)) = run(&["--config-file=x"], &[], file) else {
@@ -559,9 +583,12 @@ fn what_is_ignored_beside_plain_listeners_is_said() {
 }
 
 #[test]
-fn the_initial_cluster_is_checked_when_there_is_no_data() {
+fn bootstrap_requires_member_in_initial_cluster() {
     let check = |cluster: &str, expected: &str| {
-        let error = config(&[cluster]).check_founding().unwrap_err().to_string();
+        let error = config(&[cluster])
+            .check_bootstrap()
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(expected), "{error}");
     };
     check(
@@ -573,11 +600,11 @@ fn the_initial_cluster_is_checked_when_there_is_no_data() {
         "--initial-cluster has default=http://a:1 but missing from \
          --initial-advertise-peer-urls=http://localhost:2380",
     );
-    assert_eq!(config(&[]).check_founding(), Ok(()));
+    assert_eq!(config(&[]).check_bootstrap(), Ok(()));
 }
 
 #[test]
-fn a_cluster_may_name_several_urls_of_a_member() {
+fn member_may_have_several_peer_urls() {
     let config = config(&[
         "--name=a",
         "--initial-cluster=a=http://a:1,b=http://b:1,a=http://a:2",
@@ -588,18 +615,14 @@ fn a_cluster_may_name_several_urls_of_a_member() {
 }
 
 #[test]
-fn the_guards_settings_come_together_or_not_at_all() {
+fn guard_requires_all_its_flags() {
     let env = [
         ("CAIRN_BOOTSTRAP_RECORD", "/record/record.json"),
         ("CAIRN_BOOTSTRAP_MARKS", "/marks"),
         ("CAIRN_POD_UID", "pod"),
         ("CAIRN_CLUSTER_UID", "cluster"),
     ];
-    let parse = |env: &[(&str, &str)]| {
-        let env = env.iter().map(|&(k, v)| (k.to_owned(), v.to_owned()));
-        crate::parse(std::iter::empty(), env, |_| unreachable!())
-    };
-    let Ok(crate::Command::Run(config)) = parse(&env) else {
+    let Ok(Command::Run(config)) = run(&[], &env, "") else {
         panic!("no configuration")
     };
     let guard = config.guard.unwrap();
@@ -607,18 +630,15 @@ fn the_guards_settings_come_together_or_not_at_all() {
         (guard.pod_uid.as_str(), guard.cluster_uid.as_str()),
         ("pod", "cluster")
     );
-    let Err(error) = parse(&env[..3]) else {
+    let Err(error) = run(&[], &env[..3], "") else {
         panic!("three of four are taken")
     };
     assert!(error.to_string().contains("belong together"), "{error}");
 }
 
 #[test]
-fn an_export_names_where_from_and_where_to() {
-    let export = |args: &[&str]| {
-        let args = args.iter().map(|arg| (*arg).to_owned());
-        parse(args, std::iter::empty(), |_| unreachable!("no file"))
-    };
+fn export_takes_source_and_destination() {
+    let export = |args: &[&str]| run(args, &[], "");
     match export(&["export", "--data-dir=/from", "/to"]) {
         Ok(Command::Export { config, output }) => {
             assert_eq!(config.data_dir.to_str(), Some("/from"));
@@ -626,19 +646,21 @@ fn an_export_names_where_from_and_where_to() {
         }
         other => panic!("{other:?}"),
     }
+
     for args in [
         &["export", "/to", "--data-dir=/from"][..],
         &["--data-dir", "/from", "export", "/to"],
         &["export", "--data-dir", "/from", "/to"],
         &["--data-dir=export", "--data-dir=/from", "export", "/to"],
     ] {
-        let found = export(args);
-        let Ok(Command::Export { config, output }) = found else {
-            panic!("{args:?}: {found:?}")
+        let parsed = export(args);
+        let Ok(Command::Export { config, output }) = parsed else {
+            panic!("{args:?}: {parsed:?}")
         };
         let paths = (config.data_dir.to_str(), output.to_str());
         assert_eq!(paths, (Some("/from"), Some("/to")), "{args:?}");
     }
+
     for args in [&["export"][..], &["export", "--data-dir=/from"]] {
         let error = export(args).unwrap_err();
         assert!(
@@ -649,61 +671,78 @@ fn an_export_names_where_from_and_where_to() {
     assert!(export(&["export", "--nonsense", "/to"]).is_err());
 }
 
+const DISCOVERY_TOKEN: &str = "--discovery-token=t";
+const DISCOVERY_ENDPOINTS: &str = "--discovery-endpoints=b:1,a:1,b:1";
+
 #[test]
-fn the_members_are_listed_or_found_out_in_one_way() {
-    let check = |args: &[&str], expected: &str| {
-        let error = run(args, &[], "").unwrap_err().to_string();
-        assert!(error.contains(expected), "{args:?}: {error}");
-    };
-    let several = "multiple discovery or bootstrap flags are set. Choose one of";
-    let (token, endpoints) = ("--discovery-token=t", "--discovery-endpoints=b:1,a:1,b:1");
-    let listed = "--initial-cluster=default=http://localhost:2380";
-    check(&["--discovery-srv=example.com", listed], several);
-    check(&[token, endpoints, listed], several);
-    check(&[token, endpoints, "--discovery-srv=example.com"], several);
-    let both = "both --discovery-token and --discovery-endpoints must be set";
-    check(&[token], both);
-    check(&[endpoints], both);
-    check(
-        &[token, "--discovery-endpoints="],
+fn conflicting_discovery_flags_are_refused() {
+    let conflict = "multiple discovery or bootstrap flags are set. Choose one of";
+    let member_list = "--initial-cluster=default=http://localhost:2380";
+    assert_refused(&["--discovery-srv=example.com", member_list], conflict);
+    assert_refused(
+        &[DISCOVERY_TOKEN, DISCOVERY_ENDPOINTS, member_list],
+        conflict,
+    );
+    assert_refused(
+        &[
+            DISCOVERY_TOKEN,
+            DISCOVERY_ENDPOINTS,
+            "--discovery-srv=example.com",
+        ],
+        conflict,
+    );
+
+    let incomplete = "both --discovery-token and --discovery-endpoints must be set";
+    assert_refused(&[DISCOVERY_TOKEN], incomplete);
+    assert_refused(&[DISCOVERY_ENDPOINTS], incomplete);
+    assert_refused(
+        &[DISCOVERY_TOKEN, "--discovery-endpoints="],
         "--discovery-endpoints must not contain empty endpoints",
     );
-    check(
-        &[token, endpoints, "--discovery-cert=c"],
+    assert_refused(
+        &[DISCOVERY_TOKEN, DISCOVERY_ENDPOINTS, "--discovery-cert=c"],
         "KeyFile and CertFile must both be present[key: , cert: c]: give --discovery-cert and \
          --discovery-key together",
     );
-    check(
+    assert_refused(
         &["--discovery-fallback=proxy"],
         "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"",
     );
-    let records = config(&["--discovery-srv=example.com", "--initial-cluster="]);
-    assert!(records.initial_cluster.is_empty());
-    let named = config(&["--discovery-srv-name=x"]);
-    assert_eq!(named.discovery, None);
-    assert!(named.check_founding().is_err());
+}
+
+#[test]
+fn discovery_flags_replace_member_list() {
+    let by_srv = config(&["--discovery-srv=example.com", "--initial-cluster="]);
+    assert!(by_srv.initial_cluster.is_empty());
+    let without_domain = config(&["--discovery-srv-name=x"]);
+    assert_eq!(without_domain.discovery, None);
+    assert!(without_domain.check_bootstrap().is_err());
+
     let given = [
-        token,
-        endpoints,
+        DISCOVERY_TOKEN,
+        DISCOVERY_ENDPOINTS,
         "--discovery-user=u",
         "--discovery-password=p",
     ];
-    let keys = config(&given);
+    let by_registry = config(&given);
     assert_eq!(
-        (keys.cluster_token.as_str(), keys.check_founding()),
+        (
+            by_registry.cluster_token.as_str(),
+            by_registry.check_bootstrap()
+        ),
         ("t", Ok(()))
     );
-    let Some(crate::Discovery::Registry(registry)) = &keys.discovery else {
-        panic!("{:?}", keys.discovery)
+    let Some(crate::Discovery::Registry(registry)) = &by_registry.discovery else {
+        panic!("{:?}", by_registry.discovery)
     };
     assert_eq!(registry.endpoints, ["a:1", "b:1"]);
     assert_eq!(registry.request_timeout, Duration::from_secs(5));
     assert!(registry.insecure_transport && registry.password.0 == "p");
-    assert!(!format!("{keys:?}").contains("\"p\""));
+    assert!(!format!("{by_registry:?}").contains("\"p\""));
 }
 
 #[test]
-fn a_file_says_in_its_own_section_where_members_are_found_out() {
+fn config_file_sets_discovery_section() {
     let file = "discovery-config:\n  token: t\n  client:\n    endpoints: [\"a:1\", \"b:1\"]\n    \
                 request-timeout: 7000000000\n    secure: {insecure-transport: false, cacert: ca}\n    \
                 auth: {username: u, password: p}\n";
@@ -722,7 +761,7 @@ fn a_file_says_in_its_own_section_where_members_are_found_out() {
     assert!(!registry.insecure_transport && registry.ca.is_some());
 }
 
-fn of_file(file: &[u8]) -> Config {
+fn config_from_file(file: &[u8]) -> Config {
     let args = ["--config-file=x".to_owned()];
     match parse(args.into_iter(), std::iter::empty(), |_| Ok(file.to_vec())) {
         Ok(Command::Run(config)) => *config,
@@ -731,9 +770,9 @@ fn of_file(file: &[u8]) -> Config {
 }
 
 #[test]
-fn files_are_taken_as_tools_write_them() {
+fn config_file_accepts_generated_notations() {
     // Helm and other programs in Go.
-    let numbers = of_file(
+    let numbers = config_from_file(
         b"quota-backend-bytes: 8.589934592e+09\nmax-request-bytes: 3.145728e+06\n\
           grpc-keepalive-interval: 6e+10\nmax-txn-ops: '1e3'\nmax-learners: 0x2\n",
     );
@@ -741,6 +780,7 @@ fn files_are_taken_as_tools_write_them() {
     assert_eq!(numbers.max_request_bytes, 3_145_728);
     assert_eq!(numbers.keepalive_interval, Duration::from_secs(60));
     assert_eq!((numbers.max_txn_ops, numbers.max_learners), (1000, 2));
+
     // PowerShell, and editors on Windows.
     let text = "name: m\r\npre-vote: no\r\nclient-transport-security:\r\n";
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -750,15 +790,21 @@ fn files_are_taken_as_tools_write_them() {
         b"{\"Name\": \"m\", \"PRE-VOTE\": false}".to_vec(),
         b"name: n\npre-vote: off\nname: m\n".to_vec(),
     ] {
-        let config = of_file(&file);
+        let config = config_from_file(&file);
         assert_eq!((config.name.as_str(), config.pre_vote), ("m", false));
     }
+
     // String flags are not parsed as numbers.
-    let texts = of_file(b"name: 0010\ninitial-cluster-token: 1e3\nauto-compaction-retention: 1\n");
+    let texts =
+        config_from_file(b"name: 0010\ninitial-cluster-token: 1e3\nauto-compaction-retention: 1\n");
     assert_eq!(
         (texts.name.as_str(), texts.cluster_token.as_str()),
         ("0010", "1e3")
     );
+}
+
+#[test]
+fn invalid_file_values_are_refused() {
     for (file, expected) in [
         (
             "quota-backend-bytes: 8.5",
@@ -781,7 +827,7 @@ fn files_are_taken_as_tools_write_them() {
 }
 
 #[test]
-fn urls_are_those_of_go() {
+fn urls_follow_go_syntax() {
     let member = config(&[
         "--name=a",
         "--listen-peer-urls=http://[fe80::1%25eth0]:2380,HTTP://127.0.0.1:80",
@@ -793,7 +839,7 @@ fn urls_are_those_of_go() {
         member.advertise_peer,
         ["http://Host:80", "http://[fe80::1%25eth0]:2380"]
     );
-    assert_eq!(member.check_founding(), Ok(()));
+    assert_eq!(member.check_bootstrap(), Ok(()));
     assert!(member.initial_cluster["b"].contains("unix://b:1"));
     let hosts: Vec<_> = member
         .listen_peer
@@ -801,6 +847,10 @@ fn urls_are_those_of_go() {
         .map(crate::Url::host_str)
         .collect();
     assert_eq!(hosts, [Some("fe80::1%eth0"), Some("127.0.0.1")]);
+}
+
+#[test]
+fn invalid_urls_are_refused() {
     for (flag, expected) in [
         (
             "listen-peer-urls=http://127.1:1",
@@ -856,40 +906,42 @@ fn experimental_flags_set_their_successors_from_every_source() {
         "7",
         "--experimental-initial-corrupt-check",
     ];
-    for found in [config(&flags), *from_env, of_file(file)] {
-        assert!(found.initial_corrupt_check);
-        assert_eq!(found.catch_up_entries, 7);
+    for parsed in [config(&flags), *from_env, config_from_file(file)] {
+        assert!(parsed.initial_corrupt_check);
+        assert_eq!(parsed.catch_up_entries, 7);
         let expected = [
             "--experimental-snapshot-catchup-entries is deprecated; use --snapshot-catchup-entries",
             "--experimental-initial-corrupt-check is deprecated; use --feature-gates=InitialCorruptCheck=true",
         ];
-        assert_eq!(found.warnings, expected);
+        assert_eq!(parsed.warnings, expected);
     }
 }
 
 #[test]
-fn a_successor_overrides_its_experimental_flag() {
-    let found = config(&[
+fn successor_overrides_experimental_flag() {
+    let parsed = config(&[
         "--snapshot-catchup-entries=9",
         "--feature-gates=InitialCorruptCheck=false,LeaseCheckpoint=true",
         "--experimental-snapshot-catchup-entries=7",
         "--experimental-initial-corrupt-check",
         "--experimental-stop-grpc-service-on-defrag=1",
     ]);
-    assert_eq!(found.catch_up_entries, 9);
-    assert!(!found.initial_corrupt_check && found.lease_checkpoint && found.stop_service_on_defrag);
-    let ignored = found
+    assert_eq!(parsed.catch_up_entries, 9);
+    assert!(
+        !parsed.initial_corrupt_check && parsed.lease_checkpoint && parsed.stop_service_on_defrag
+    );
+    let ignored = parsed
         .warnings
         .iter()
         .filter(|warning| warning.contains("is ignored"));
-    assert_eq!(ignored.count(), 2, "{:?}", found.warnings);
+    assert_eq!(ignored.count(), 2, "{:?}", parsed.warnings);
 }
 
 #[test]
 fn deprecated_flags_get_etcds_warnings() {
     let deprecated = config(&["--max-snapshots=5", "--v2-deprecation=write-only"]).warnings;
     assert_eq!(deprecated.len(), 2, "{deprecated:?}");
-    let file = of_file(b"max-snapshots: 7\n").warnings;
+    let file = config_from_file(b"max-snapshots: 7\n").warnings;
     assert_eq!(
         file,
         [
@@ -900,7 +952,7 @@ fn deprecated_flags_get_etcds_warnings() {
 }
 
 #[test]
-fn an_mcp_listener_beyond_loopback_needs_tls_and_an_identity() {
+fn public_mcp_listener_needs_tls_and_identity() {
     let parse = |line: &str| {
         let args: Vec<&str> = ["mcp"].into_iter().chain(line.split(' ')).collect();
         run(&args, &[], "").map_err(|error| error.to_string())
@@ -908,11 +960,12 @@ fn an_mcp_listener_beyond_loopback_needs_tls_and_an_identity() {
     for host in ["127.0.0.2", "localhost", "[::1]", "[::ffff:127.0.0.1]"] {
         parse(&format!("--listen-addr={host}:1")).unwrap();
     }
+
     let tls = "--cert-file=c --key-file=k";
     for host in ["", "0.0.0.0", "[::]", "192.0.2.1"] {
         let listen = format!("--listen-addr={host}:1 --allowed-hosts=h");
-        for more in ["--user=a:b", "--require-user", tls] {
-            let error = parse(&format!("{listen} {more}")).unwrap_err();
+        for extra in ["--user=a:b", "--require-user", tls] {
+            let error = parse(&format!("{listen} {extra}")).unwrap_err();
             assert!(error.contains("need TLS and an identity"), "{error}");
         }
         parse(&format!("{listen} --trusted-ca-file=t")).unwrap_err();
@@ -920,13 +973,14 @@ fn an_mcp_listener_beyond_loopback_needs_tls_and_an_identity() {
             parse(&format!("{listen} {tls} {identity}")).unwrap();
         }
     }
-    for wrong in [
+
+    for invalid in [
         "hosts=*",
         "hosts=https://h",
         "origins=*",
         "origins=https://*.a",
         "origins=a",
     ] {
-        parse(&format!("--listen-addr=localhost:1 --allowed-{wrong}")).unwrap_err();
+        parse(&format!("--listen-addr=localhost:1 --allowed-{invalid}")).unwrap_err();
     }
 }

@@ -4,8 +4,7 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use crate::values;
 
-/// The default TTL of a JWT.
-const SIGNED_TTL: Duration = Duration::from_secs(300);
+const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);
 /// The supported signing methods.
 const METHODS: [&str; 13] = [
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA",
@@ -40,23 +39,26 @@ impl AuthToken {
     /// # Errors
     /// The problem, and how to fix it.
     pub(crate) fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Self, String> {
-        let wrong = |what: &str| format!("--auth-token[{text}]: {what}");
+        let invalid = |problem: &str| format!("--auth-token[{text}]: {problem}");
         let mut parts = text.split(',');
         let kind = parts.next().unwrap_or_default();
         let mut options = BTreeMap::new();
         for part in parts {
-            let pair = part.split_once('=').filter(|(_, v)| !v.contains('='));
-            let (key, value) = pair.ok_or_else(|| wrong("options are written as key=value"))?;
+            let pair = part
+                .split_once('=')
+                .filter(|(_, value)| !value.contains('='));
+            let (key, value) = pair.ok_or_else(|| invalid("options are written as key=value"))?;
             if options.insert(key, value).is_some() {
-                return Err(wrong(&format!("{key} is given twice")));
+                return Err(invalid(&format!("{key} is given twice")));
             }
         }
         match kind {
             "simple" => Ok(Self::Simple),
             "jwt" => Jwt::parse(options, warnings)
-                .map_or_else(|e| Err(wrong(&e)), |jwt| Ok(Self::Jwt(jwt))),
-            "" => Err(wrong("no user could log in; use simple or jwt")),
-            _ => Err(wrong("unknown token type; use simple or jwt")),
+                .map(Self::Jwt)
+                .map_err(|problem| invalid(&problem)),
+            "" => Err(invalid("no user could log in; use simple or jwt")),
+            _ => Err(invalid("unknown token type; use simple or jwt")),
         }
     }
 }
@@ -70,13 +72,12 @@ impl Jwt {
         if !METHODS.contains(&method.as_str()) {
             return Err(format!("sign-method must be one of {}", METHODS.join(", ")));
         }
-        let mut file = |name| {
-            let file = options.remove(name).filter(|file| !file.is_empty());
-            file.map(PathBuf::from)
-        };
-        let (public_key, private_key) = (file("pub-key"), file("priv-key"));
-        let secret = method.starts_with("HS");
-        if secret && private_key.is_none() {
+
+        let mut take_path = |name| values::non_empty_path(options.remove(name)?.to_owned());
+        let public_key = take_path("pub-key");
+        let private_key = take_path("priv-key");
+        let is_symmetric = method.starts_with("HS");
+        if is_symmetric && private_key.is_none() {
             return Err(format!(
                 "{method} needs a shared secret: give priv-key=FILE"
             ));
@@ -86,9 +87,10 @@ impl Jwt {
                 "{method} needs a key: give priv-key=FILE, or pub-key=FILE to only check tokens"
             ));
         }
+
         let ttl = match options.remove("ttl").unwrap_or_default() {
-            "" => SIGNED_TTL,
-            text => values::duration(text).ok_or("ttl must be a duration such as 10m")?,
+            "" => DEFAULT_JWT_TTL,
+            text => values::parse_duration(text).ok_or("ttl must be a duration such as 10m")?,
         };
         if !options.is_empty() {
             let unknown: Vec<&str> = options.into_keys().collect();
@@ -108,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_are_simple_or_signed() {
+    fn simple_and_jwt_options_are_parsed() {
         let mut warnings = Vec::new();
         let mut parse = |text: &str| AuthToken::parse(text, &mut warnings);
         assert_eq!(parse("simple"), Ok(AuthToken::Simple));
@@ -120,6 +122,7 @@ mod tests {
             ttl: Duration::from_secs(600),
         };
         assert_eq!(parse(text), Ok(AuthToken::Jwt(jwt)));
+
         for (text, expected) in [
             ("", "use simple or jwt"),
             ("other", "unknown token type"),

@@ -1,6 +1,6 @@
 //! `--enable-distributed-tracing` and the flags that go with it.
 
-use crate::{Error, Values, values};
+use crate::{Error, FlagValues, values};
 
 /// The denominator of the sampling rate.
 const MILLION: u32 = 1_000_000;
@@ -20,39 +20,41 @@ pub struct Tracing {
 
 impl Tracing {
     /// Reads the tracing flags; `None` when tracing is disabled. As in etcd, nothing is validated then.
-    pub(crate) fn of(v: &Values<'_>) -> Result<Option<Self>, Error> {
-        if !v.bool("enable-distributed-tracing") {
+    pub(crate) fn from_flags(flags: &FlagValues<'_>) -> Result<Option<Self>, Error> {
+        if !flags.bool("enable-distributed-tracing") {
             return Ok(None);
         }
-        let invalid = |what: &str| {
+
+        let invalid = |problem: &str| {
             Error::Invalid(format!(
-                "distributed tracing configurition is not valid: ({what}): give \
+                "distributed tracing configurition is not valid: ({problem}): give \
                  --distributed-tracing-sampling-rate 0 to {MILLION}"
             ))
         };
-        let rate: i64 = v.number("distributed-tracing-sampling-rate")?;
+        let rate: i64 = flags.number("distributed-tracing-sampling-rate")?;
         if rate < 0 {
             return Err(invalid("tracing sampling rate must be positive"));
         }
-        let too_much = || {
+        let too_high = || {
             invalid(&format!(
                 "tracing sampling rate must be less than {MILLION}"
             ))
         };
         let rate = u32::try_from(rate).ok().filter(|rate| *rate <= MILLION);
-        let instance_id = v.text("distributed-tracing-instance-id");
+
+        let instance_id = flags.text("distributed-tracing-instance-id");
         Ok(Some(Self {
-            address: address(v.text("distributed-tracing-address"))?,
-            service_name: v.text("distributed-tracing-service-name"),
+            address: check_address(flags.text("distributed-tracing-address"))?,
+            service_name: flags.text("distributed-tracing-service-name"),
             instance_id: Some(instance_id).filter(|id| !id.is_empty()),
-            per_million: rate.ok_or_else(too_much)?,
+            per_million: rate.ok_or_else(too_high)?,
         }))
     }
 }
 
 /// Validates the address. etcd accepts any text, and with a bad one no span ever arrives.
-fn address(text: String) -> Result<String, Error> {
-    match values::urls(&format!("http://{text}")) {
+fn check_address(text: String) -> Result<String, Error> {
+    match values::parse_urls(&format!("http://{text}")) {
         Ok(urls) if urls.len() == 1 => Ok(text),
         _ => Err(Error::Invalid(format!(
             "--distributed-tracing-address={text} is not a collector address: give its host and \

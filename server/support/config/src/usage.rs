@@ -1,45 +1,29 @@
 //! The command line of `cairn usage`.
 
-use std::collections::BTreeMap;
+use clap::Parser;
 
-use crate::{
-    Client, Command, Error,
-    client::CLIENT_FLAGS,
-    pflags::{PCommand, PFlag, ValueType},
-};
+use crate::{Client, Command, EarlyExit, Environment, clap_parser, client};
 
-/// The sub-command's name.
 pub(crate) const USAGE: &str = "usage";
 
-pub(crate) const COMMAND: PCommand = PCommand {
-    group: "",
-    name: USAGE,
-    words: "",
-    shared: CLIENT_FLAGS,
-    short: "Show what each client and prefix uses of the members, beside its limits",
-    flags: &[PFlag::new(
-        "write-out",
-        ValueType::Text,
-        "table",
-        "set the output format (json, table)",
-    )
-    .with_shorthand('w')],
-};
+/// Show what each client and prefix uses of the members, beside its limits
+#[derive(Parser)]
+#[command(name = USAGE, args = client::clap_args())]
+pub(crate) struct UsageArgs {
+    /// The output format (json, table)
+    #[arg(long, short, value_name = "FORMAT", default_value = "table")]
+    write_out: String,
+}
 
 /// Parses the arguments after `usage`.
-pub(crate) fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Command, Error> {
-    let values = match COMMAND.parse(args)? {
-        Ok(values) => values,
-        Err(said) => return Ok(said),
-    };
-    let json = match COMMAND.text(&values, "write-out").as_str() {
-        "json" => true,
-        "table" => false,
-        other => {
-            let text = format!("Error: --write-out is {other:?}: give table or json");
-            return Err(Error::Command(text));
-        }
-    };
-    let client = Box::new(Client::of(&COMMAND, &values, env)?);
-    Ok(Command::Usage { client, json })
+pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, EarlyExit> {
+    clap_parser::parse(args, |args: UsageArgs, matches| {
+        let json = match args.write_out.as_str() {
+            "json" => true,
+            "table" => false,
+            other => return Err(format!("--write-out is {other:?}: give table or json")),
+        };
+        let client = Box::new(Client::from_clap(matches, env)?);
+        Ok(Command::Usage { client, json })
+    })
 }

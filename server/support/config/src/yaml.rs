@@ -7,6 +7,8 @@ use granit_parser::{Event, Parser, ScalarStyle, options};
 
 /// Maximum number of nodes in a file, including those that aliases repeat. A config file has a few hundred.
 const MAX_NODES: usize = 10_000;
+/// The parser's anchor ID for a node without an anchor.
+const NO_ANCHOR: usize = 0;
 
 /// A YAML node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,17 +36,11 @@ impl Scalar {
     pub fn as_boolean(&self) -> Option<&'static str> {
         let word = self.text.as_str();
         // A boolean is in lower case, in upper case, or capitalized.
-        let (first, rest) = word.split_at_checked(1)?;
-        let capitals = word == word.to_ascii_uppercase();
-        let is_word = capitals || rest == rest.to_ascii_lowercase();
-        let small = format!(
-            "{}{}",
-            first.to_ascii_lowercase(),
-            rest.to_ascii_lowercase()
-        );
-        match small.as_str() {
-            "y" | "yes" | "on" | "true" if self.is_plain && is_word => Some("true"),
-            "n" | "no" | "off" | "false" if self.is_plain && is_word => Some("false"),
+        let (_, rest) = word.split_at_checked(1)?;
+        let has_valid_case = word == word.to_ascii_uppercase() || rest == rest.to_ascii_lowercase();
+        match word.to_ascii_lowercase().as_str() {
+            "y" | "yes" | "on" | "true" if self.is_plain && has_valid_case => Some("true"),
+            "n" | "no" | "off" | "false" if self.is_plain && has_valid_case => Some("false"),
             _ => None,
         }
     }
@@ -79,16 +75,21 @@ impl Node {
         let Self::Section(entries) = self else {
             return None;
         };
-        let of_key = |(name, _): &&(String, Self)| name.eq_ignore_ascii_case(key);
-        let (_, value) = entries.iter().rev().find(of_key)?;
+        let has_key = |(name, _): &&(String, Self)| name.eq_ignore_ascii_case(key);
+        let (_, value) = entries.iter().rev().find(has_key)?;
         Some(value).filter(|value| !value.is_null())
     }
 
-    fn len(&self) -> usize {
+    fn count_nodes(&self) -> usize {
         match self {
             Self::Scalar(_) => 1,
-            Self::List(nodes) => 1 + nodes.iter().map(Self::len).sum::<usize>(),
-            Self::Section(entries) => 1 + entries.iter().map(|(_, node)| node.len()).sum::<usize>(),
+            Self::List(nodes) => 1 + nodes.iter().map(Self::count_nodes).sum::<usize>(),
+            Self::Section(entries) => {
+                1 + entries
+                    .iter()
+                    .map(|(_, node)| node.count_nodes())
+                    .sum::<usize>()
+            }
         }
     }
 }
@@ -113,17 +114,24 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
             _ => Err("it begins as UTF-16 but is not valid UTF-16: save it as UTF-8".to_owned()),
         }
     };
+    // The byte order marks of UTF-16.
     match bytes {
         [0xff, 0xfe, rest @ ..] => return utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => return utf16(rest, u16::from_be_bytes),
         _ => {}
     }
-    let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-    let line = |at: usize| 1 + bytes[..at].iter().filter(|&&byte| byte == b'\n').count();
-    if let Some(at) = bytes.iter().position(|&byte| byte == 0) {
+
+    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+    let line = |offset: usize| {
+        1 + bytes[..offset]
+            .iter()
+            .filter(|&&byte| byte == b'\n')
+            .count()
+    };
+    if let Some(offset) = bytes.iter().position(|&byte| byte == 0) {
         return Err(format!(
             "line {} has a zero byte, as UTF-16 without a byte order mark has: save it as UTF-8",
-            line(at)
+            line(offset)
         ));
     }
     match std::str::from_utf8(bytes) {
@@ -152,11 +160,13 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Option<Node>, String> {
     let options = options! { emit_comments: false };
     let mut open: Vec<OpenCollection> = Vec::new();
     let mut anchors: HashMap<usize, Node> = HashMap::new();
-    let (mut root, mut left) = (None, MAX_NODES);
+    let mut root = None;
+    let mut node_budget = MAX_NODES;
+
     for event in Parser::new_from_str_with_options(&text, options) {
         let (event, span) = event.map_err(|error| error.to_string())?;
         let line = span.start.line();
-        let mut nodes = 1;
+        let mut node_count = 1;
         let (node, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 let is_plain = style == ScalarStyle::Plain && tag.is_none();
@@ -165,10 +175,10 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Option<Node>, String> {
             }
             Event::Alias(anchor) => {
                 let node = anchors.get(&anchor).cloned();
-                let within = || format!("line {line}: an alias within its own node");
-                let node = node.ok_or_else(within)?;
-                nodes = node.len();
-                (node, 0)
+                let cycle_error = || format!("line {line}: an alias within its own node");
+                let node = node.ok_or_else(cycle_error)?;
+                node_count = node.count_nodes();
+                (node, NO_ANCHOR)
             }
             Event::SequenceStart(_, anchor, _) | Event::MappingStart(_, anchor, _) => {
                 let node = match event {
@@ -189,12 +199,14 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Option<Node>, String> {
             Event::DocumentEnd => break,
             _ => continue,
         };
-        left = left
-            .checked_sub(nodes)
+
+        node_budget = node_budget
+            .checked_sub(node_count)
             .ok_or("it is too long, or has too many aliases")?;
-        if anchor > 0 {
+        if anchor != NO_ANCHOR {
             anchors.insert(anchor, node.clone());
         }
+
         let Some(parent) = open.last_mut() else {
             root = Some(node).filter(|node| !node.is_null());
             continue;
@@ -223,7 +235,7 @@ fn merge(entries: &mut Vec<(String, Node)>, node: Node) {
 mod tests {
     use super::*;
 
-    fn value(text: &str) -> Scalar {
+    fn scalar(text: &str) -> Scalar {
         match parse(format!("a: {text}\n").as_bytes())
             .unwrap()
             .unwrap()
@@ -235,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_read_as_people_save_them() {
+    fn encodings_and_styles_parse_alike() {
         let expected = parse(b"a: 1\nb: [x, y]\n").unwrap();
         let text = "a: 1\r\nb: [x, y]\r\n";
         let units =
@@ -278,10 +290,12 @@ mod tests {
             let error = parse(file).unwrap_err();
             assert!(error.contains(expected), "{expected}: {error}");
         }
+
+        // Each level repeats the previous one nine times.
         let mut bomb = "a0: &a0 [x, x, x, x, x, x, x, x, x]\n".to_owned();
-        for at in 1..9 {
-            let aliases = vec![format!("*a{}", at - 1); 9].join(", ");
-            bomb += &format!("a{at}: &a{at} [{aliases}]\n");
+        for level in 1..9 {
+            let aliases = vec![format!("*a{}", level - 1); 9].join(", ");
+            bomb += &format!("a{level}: &a{level} [{aliases}]\n");
         }
         assert_eq!(
             parse(bomb.as_bytes()),
@@ -290,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_words_are_booleans_and_numbers_of_yaml_1_1() {
+    fn plain_scalars_follow_yaml_1_1() {
         for (text, expected) in [
             ("yes", Some("true")),
             ("On", Some("true")),
@@ -302,8 +316,9 @@ mod tests {
             ("\"yes\"", None),
             ("1", None),
         ] {
-            assert_eq!(value(text).as_boolean(), expected, "{text}");
+            assert_eq!(scalar(text).as_boolean(), expected, "{text}");
         }
+
         for (text, expected) in [
             ("8.589934592e+09", Some("8589934592")),
             ("\"3.145728e+06\"", Some("3145728")),
@@ -321,7 +336,7 @@ mod tests {
             ("inf", None),
             ("5s", None),
         ] {
-            assert_eq!(value(text).as_number().as_deref(), expected, "{text}");
+            assert_eq!(scalar(text).as_number().as_deref(), expected, "{text}");
         }
     }
 }

@@ -1,0 +1,116 @@
+//! Parses Cairn's own sub-commands with clap. They accept the same syntax as the commands that stand for etcd's tools,
+//! so that one set of client flags works for all.
+
+use clap::{
+    Arg, ArgAction, ArgMatches, Parser,
+    error::{ContextKind, ErrorKind},
+    parser::ValueSource,
+};
+
+use crate::{Command, EarlyExit, Error, commands::take_subcommand, spelling::suggest, values};
+
+const HELP_TEMPLATE: &str = "{about}\n\nUsage:\n  {usage}\n\n{all-args}{after-help}";
+/// The ID of the positional arguments of a command that takes none.
+const STRAY: &str = "stray";
+
+/// Parses the arguments after the name of the command `T`. `convert` checks the result, and also gets the matches of
+/// the innermost command.
+pub(crate) fn parse<T: Parser>(
+    mut args: Vec<String>,
+    convert: impl FnOnce(T, &ArgMatches) -> Result<Command, String>,
+) -> Result<Command, EarlyExit> {
+    let definition = T::command();
+    let mut parser = with_go_syntax(definition.clone())
+        .bin_name(format!("cairn {}", definition.get_name()))
+        .no_binary_name(true);
+    parser.build();
+
+    // Flags may stand before the name of a nested command, but clap needs the name first.
+    let mut innermost = parser.clone();
+    if parser.has_subcommands() {
+        let name = take_subcommand(&definition, &parser.render_help().to_string(), &mut args)?;
+        innermost = parser.find_subcommand(&name).cloned().unwrap_or(innermost);
+        args.insert(0, name);
+    }
+    let path = innermost.get_bin_name().unwrap_or_default().to_owned();
+    let refuse =
+        |problem: String| Error::Command(format!("Error: {problem}\nSee '{path} --help'."));
+
+    let matches = parser
+        .try_get_matches_from(args)
+        .map_err(|error| refuse(describe(&error)))?;
+    let innermost_matches = matches.subcommand().map_or(&matches, |(_, nested)| nested);
+    if innermost_matches.get_flag("help") {
+        return Err(EarlyExit::Help(innermost.render_help().to_string()));
+    }
+    if let Ok(Some(stray)) = innermost_matches.try_get_one::<String>(STRAY) {
+        return Err(refuse(format!("unexpected argument {stray:?}")).into());
+    }
+
+    let parsed = T::from_arg_matches(&matches).map_err(|error| refuse(describe(&error)))?;
+    Ok(convert(parsed, innermost_matches).map_err(refuse)?)
+}
+
+/// Whether the command line has this flag.
+pub(crate) fn is_set(matches: &ArgMatches, id: &str) -> bool {
+    matches.value_source(id) == Some(ValueSource::CommandLine)
+}
+
+/// Applies the rules of Go's pflag: a repeated flag overrides itself, and `--help` is a boolean like any other.
+fn with_go_syntax(command: clap::Command) -> clap::Command {
+    let help = Arg::new("help")
+        .long("help")
+        .short('h')
+        .action(ArgAction::SetTrue)
+        .help("Print this help");
+    // Stray arguments are refused after parsing, so that `--help` wins over them.
+    let takes_only_flags = !command.has_subcommands() && command.get_positionals().next().is_none();
+    let stray = takes_only_flags.then(|| Arg::new(STRAY).action(ArgAction::Append).hide(true));
+
+    command
+        .args_override_self(true)
+        .disable_help_flag(true)
+        .disable_help_subcommand(true)
+        .help_template(HELP_TEMPLATE)
+        .arg(help)
+        .args(stray)
+        .mut_args(with_go_values)
+        .mut_subcommands(with_go_syntax)
+}
+
+/// Lets a value begin with a dash, and lets a boolean be written as `--flag=false`.
+fn with_go_values(arg: Arg) -> Arg {
+    if arg.get_action().takes_values() {
+        let is_flag = !arg.is_positional();
+        return arg.allow_hyphen_values(is_flag);
+    }
+
+    let is_on_by_default = arg.get_default_values() == ["true"];
+    arg.action(ArgAction::Set)
+        .value_parser(|text: &str| values::parse_bool(text).ok_or("give true or false"))
+        .value_name("BOOL")
+        .num_args(0..=1)
+        .require_equals(true)
+        .default_missing_value("true")
+        .default_value(if is_on_by_default { "true" } else { "false" })
+        .hide_default_value(!is_on_by_default)
+}
+
+/// The problem in one line.
+fn describe(error: &clap::Error) -> String {
+    let context = |kind| error.get(kind).map(ToString::to_string);
+    match (error.kind(), context(ContextKind::InvalidArg)) {
+        // The operator recognizes a server that is too old for a flag by the words "unknown flag".
+        (ErrorKind::UnknownArgument, Some(arg)) if arg.starts_with('-') => {
+            format!(
+                "unknown flag: {arg}{}",
+                suggest(context(ContextKind::SuggestedArg))
+            )
+        }
+        _ => {
+            let message = error.to_string();
+            let first_line = message.lines().next().unwrap_or_default();
+            first_line.trim_start_matches("error: ").to_owned()
+        }
+    }
+}

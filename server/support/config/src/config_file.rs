@@ -1,0 +1,204 @@
+//! Reads etcd's config file into the values of flags.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    Error,
+    experimental::KEY_IN_FILES,
+    flags::{Kind, find},
+    sources::removal_hint,
+    values,
+    yaml::{self, Node},
+};
+
+/// Sections of the file whose keys are flags under other names.
+const CLIENT_TLS: &str = "client-transport-security";
+const PEER_TLS: &str = "peer-transport-security";
+const SOCKETS: &str = "socket-options";
+/// etcd ignores this key in the file, and its sample file sets it to an obsolete value.
+const IGNORED_KEY: &str = "discovery-fallback";
+/// Flags that keep their default when the file sets them to an empty value, as URL flags do.
+const DEFAULT_IF_EMPTY: [&str; 7] = [
+    "client-cert-allowed-hostname",
+    "discovery-endpoints",
+    "host-whitelist",
+    "initial-cluster-state",
+    "log-outputs",
+    "peer-cert-allowed-cn",
+    "peer-cert-allowed-hostname",
+];
+/// The file's discovery section. It has the format of etcd's client configuration.
+const DISCOVERY: &str = "discovery-config";
+
+/// The allowed common names of clients. Only the file can set them; there is no flag.
+pub(crate) const CLIENT_ALLOWED_CN: &str = "client-transport-security.allowed-cn";
+
+/// Reads a config file: YAML, or JSON, which is YAML too. Keys are the names of flags, in any case, as in Go's
+/// JSON.
+pub(crate) fn parse(
+    path: &str,
+    bytes: &[u8],
+    warnings: &mut Vec<String>,
+) -> Result<BTreeMap<&'static str, String>, Error> {
+    let invalid = |problem: String| Error::Invalid(format!("the config file {path}: {problem}"));
+    let entries = match yaml::parse(bytes).map_err(invalid)? {
+        None => Vec::new(),
+        Some(Node::Section(entries)) => entries,
+        Some(other) => return Err(invalid(format!("{other} is no setting: write name: value"))),
+    };
+
+    let mut settings = Settings {
+        path,
+        values: BTreeMap::new(),
+        warnings,
+    };
+    for (key, value) in entries {
+        let key = key.to_ascii_lowercase();
+        let prefix = match key.as_str() {
+            DISCOVERY => {
+                for (key, value) in discovery_flags(&value) {
+                    settings.set(&key, value)?;
+                }
+                continue;
+            }
+            CLIENT_TLS => "",
+            PEER_TLS => "peer-",
+            SOCKETS => "socket-",
+            _ => {
+                settings.set(&key, &value)?;
+                continue;
+            }
+        };
+
+        let entries = match value {
+            Node::Section(entries) => entries,
+            // A section whose settings are all commented out.
+            null if null.is_null() => continue,
+            other => return Err(invalid(format!("invalid {key}: {other} is not a section"))),
+        };
+        for (key, value) in entries {
+            let key = key.to_ascii_lowercase();
+            let key = match (prefix, key.as_str()) {
+                ("", "allowed-cn") => CLIENT_ALLOWED_CN.to_owned(),
+                ("peer-", "allowed-cn") => "peer-cert-allowed-cn".to_owned(),
+                ("peer-", "allowed-hostname") => "peer-cert-allowed-hostname".to_owned(),
+                ("", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
+                (prefix, key) => format!("{prefix}{key}"),
+            };
+            settings.set(&key, &value)?;
+        }
+    }
+    Ok(settings.values)
+}
+
+/// What a file has set so far.
+struct Settings<'a> {
+    path: &'a str,
+    values: BTreeMap<&'static str, String>,
+    warnings: &'a mut Vec<String>,
+}
+
+impl Settings<'_> {
+    /// Sets a flag, unless the value is null. As in etcd, the last value of a duplicate key wins.
+    fn set(&mut self, key: &str, value: &Node) -> Result<(), Error> {
+        let path = self.path;
+        let invalid = |problem| {
+            Error::Invalid(format!(
+                "the config file {path}: the value of {key:?}{problem}"
+            ))
+        };
+        if value.is_null() {
+            return Ok(());
+        }
+
+        let (irregular_key, its_flag) = KEY_IN_FILES;
+        let key = if key == irregular_key { its_flag } else { key };
+        let flag = find(key).filter(|flag| flag.name != IGNORED_KEY);
+        let (name, kind) = match flag {
+            Some(flag) => (flag.name, flag.kind),
+            None if key == CLIENT_ALLOWED_CN => (CLIENT_ALLOWED_CN, Kind::Text),
+            None => {
+                let hint = removal_hint(key);
+                self.warnings
+                    .push(format!("unrecognized key {key:?} in the config file{hint}"));
+                return Ok(());
+            }
+        };
+
+        let text = to_flag_value(kind, value).ok_or_else(|| invalid(format!(": {value}")))?;
+        let is_url_list = matches!(kind, Kind::Urls | Kind::Origins);
+        if text.is_empty() && (is_url_list || DEFAULT_IF_EMPTY.contains(&name)) {
+            return Ok(());
+        }
+        if let Some(problem) = values::value_error(kind, &text) {
+            let hint = match kind {
+                Kind::Int | Kind::Uint | Kind::Uint32 => ": give a whole number, without a unit",
+                Kind::Bool => ": give true or false",
+                Kind::Duration => ": give a time as 5s or 1m30s, or nanoseconds",
+                _ => "",
+            };
+            return Err(invalid(format!(", {text:?}: {problem}{hint}")));
+        }
+
+        if self.values.insert(name, text).is_some() {
+            let warning =
+                format!("{key:?} occurs twice in the config file; the last value is used");
+            self.warnings.push(warning);
+        }
+        Ok(())
+    }
+}
+
+/// The flags that the discovery section sets. Its client settings are nested one or two levels deep.
+fn discovery_flags(section: &Node) -> Vec<(String, &Node)> {
+    let look_up = |path: &[&str]| path.iter().try_fold(section, |node, key| node.get(key));
+
+    // The path in the section, and the name of the flag without `discovery-`.
+    let settings: [(&[&str], &str); 13] = [
+        (&["token"], "token"),
+        (&["client", "endpoints"], "endpoints"),
+        (&["client", "dial-timeout"], "dial-timeout"),
+        (&["client", "request-timeout"], "request-timeout"),
+        (&["client", "keepalive-time"], "keepalive-time"),
+        (&["client", "keepalive-timeout"], "keepalive-timeout"),
+        (
+            &["client", "secure", "insecure-transport"],
+            "insecure-transport",
+        ),
+        (
+            &["client", "secure", "insecure-skip-tls-verify"],
+            "insecure-skip-tls-verify",
+        ),
+        (&["client", "secure", "cert"], "cert"),
+        (&["client", "secure", "key"], "key"),
+        (&["client", "secure", "cacert"], "cacert"),
+        (&["client", "auth", "username"], "user"),
+        (&["client", "auth", "password"], "password"),
+    ];
+    settings
+        .into_iter()
+        .filter_map(|(path, name)| Some((format!("discovery-{name}"), look_up(path)?)))
+        .collect()
+}
+
+/// Converts a value of the file to command-line notation. In the file, a numeric duration counts nanoseconds.
+fn to_flag_value(kind: Kind, value: &Node) -> Option<String> {
+    let scalar = match value {
+        Node::Scalar(scalar) => scalar,
+        Node::List(list) => {
+            let items = list.iter().map(|item| match item {
+                Node::Scalar(item) => Some(item.text.as_str()),
+                _ => None,
+            });
+            return Some(items.collect::<Option<Vec<&str>>>()?.join(","));
+        }
+        Node::Section(_) => return None,
+    };
+    let converted = match kind {
+        Kind::Bool => scalar.as_boolean().map(str::to_owned),
+        Kind::Int | Kind::Uint | Kind::Uint32 => scalar.as_number(),
+        Kind::Duration if scalar.is_plain => scalar.as_number().map(|nanos| format!("{nanos}ns")),
+        _ => None,
+    };
+    Some(converted.unwrap_or_else(|| scalar.text.clone()))
+}

@@ -1,0 +1,94 @@
+//! The help of the program, and of the commands that take the server's flags.
+
+use crate::{Effect, Flag, flags};
+
+/// The usage and the summary of each command.
+const COMMANDS: [(&str, &str); 12] = [
+    ("[flags]", "Start a cairn server."),
+    (
+        "get|put|del|watch KEY [--help]",
+        "Read, write, delete or watch keys, as etcdctl does.",
+    ),
+    (EXPORT_USAGE, EXPORT_SUMMARY),
+    (CHECK_USAGE, CHECK_SUMMARY),
+    (
+        "gateway start [--help]",
+        "Start a TCP gateway that forwards client connections to the members of a cluster.",
+    ),
+    (
+        "grpc-proxy start [--help]",
+        "Start a gRPC proxy that caches reads and coalesces watches and lease renewals.",
+    ),
+    (
+        "snapshot save|status|verify|restore [--help]",
+        "Save, inspect, check and restore snapshots of a cluster.",
+    ),
+    (
+        "backup run|now|list|verify|log|restore [--help]",
+        "Back up a cluster, and restore it to any point in time.",
+    ),
+    (
+        "mcp [--help]",
+        "Serve claims, keys and services to agents, over the Model Context Protocol.",
+    ),
+    (
+        "usage [--help]",
+        "Show what each client and prefix uses of the members, beside its limits.",
+    ),
+    (
+        "completion bash|zsh|fish",
+        "Print a script that completes commands and flags in a shell.",
+    ),
+    ("help [COMMAND]", "Print this help, or that of a command."),
+];
+
+pub(crate) const EXPORT_USAGE: &str =
+    "export --data-dir DIRECTORY [--wal-dir DIRECTORY] NEW-DIRECTORY";
+pub(crate) const EXPORT_SUMMARY: &str =
+    "Convert the data of a stopped server into a data directory for etcd.";
+pub(crate) const CHECK_USAGE: &str =
+    "check --data-dir DIRECTORY [--wal-dir DIRECTORY] [-w simple|json]";
+pub(crate) const CHECK_SUMMARY: &str =
+    "Read all data of a stopped server, and report any corruption.";
+pub(crate) const CONFIG_FILE_HELP: &str = "Path to a config file in YAML or JSON. If set, other flags and environment variables are ignored.";
+
+/// What `--help` prints.
+pub fn help() -> String {
+    let mut text = String::from("Usage:\n");
+    for (usage, summary) in COMMANDS {
+        text += &format!("\n  cairn {usage}\n    {summary}\n");
+    }
+
+    let mut section = "";
+    for flag in flags::all_flags() {
+        if flag.section != section {
+            section = flag.section;
+            text += &format!("\n{section}:\n");
+        }
+        let note = match flag.effect {
+            Effect::Full => "",
+            Effect::Never => "  (accepted for compatibility; no effect in Cairn)",
+            Effect::Refused => "  (removed; not accepted)",
+        };
+        let Flag {
+            name,
+            default,
+            about,
+            ..
+        } = flag;
+        text += &format!("  --{name} '{default}'{note}\n    {about}\n");
+    }
+
+    text + &format!(
+        "\nOther:\n  --config-file ''\n    {CONFIG_FILE_HELP}\n  --version\n    Print the version.\n  --help\n    \
+         Print this help.\n"
+    )
+}
+
+/// The help of `export` or `check`.
+pub(crate) fn offline_help(usage: &str, summary: &str) -> String {
+    format!(
+        "Usage:\n\n  cairn {usage}\n    {summary}\n\nThe data is located as for a server: by flags, environment \
+         variables or --config-file. See 'cairn help'.\n"
+    )
+}
