@@ -46,7 +46,7 @@ pub fn main() -> ExitCode {
         Ok(Command::Mcp(settings)) => mcp_server::start(&settings),
         Ok(Command::Keys(command)) => keys::start(&command),
         Ok(Command::Usage { client, json }) => usage::start(&client, json),
-        Ok(Command::Say(text)) => {
+        Ok(Command::Print(text)) => {
             print!("{text}");
             ExitCode::SUCCESS
         }

@@ -53,7 +53,7 @@ impl Founding {
             // Discovery was skipped because a WAL exists. The member crashed before its first entry.
             discover::discover_by_srv(&mut config, &srv).await?;
         }
-        discover::check_founding(&config).await?;
+        discover::check_bootstrap(&config).await?;
         if !config.join {
             Self::of(&config).refuse_known(&config, client).await?;
         }

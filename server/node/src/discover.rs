@@ -142,10 +142,10 @@ fn options(registry: &Registry) -> Result<discovery::Options, tls::Error> {
 
 /// Checks that `--initial-cluster` lists this member. For a new cluster, also checks that the member advertises the
 /// listed URLs. As in etcd, URLs that resolve to the same address are equal.
-pub(crate) async fn check_founding(config: &Config) -> anyhow::Result<()> {
+pub(crate) async fn check_bootstrap(config: &Config) -> anyhow::Result<()> {
     let own = config.listed()?;
     if !config.join
-        && let Err(error) = config.check_founding()
+        && let Err(error) = config.check_bootstrap()
     {
         let until = Instant::now() + RESOLVE_TIMEOUT;
         loop {

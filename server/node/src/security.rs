@@ -124,7 +124,7 @@ fn load_tls(
             Some(self_signed_pair(
                 &folder,
                 listeners,
-                limits.self_made_years,
+                limits.self_signed_years,
             )?)
         } else {
             security.certificate.as_ref().map(pair)

@@ -203,7 +203,7 @@ fn listen_tls(proxy: &GrpcProxy, tls: &ListenTls) -> anyhow::Result<Arc<Tls>> {
             let folder = proxy.data_dir.join(SELF_MADE).join("proxy");
             let url = Url::parse(&format!("https://{}", proxy.listen_addr));
             let url = url.with_context(|| format!("cannot parse {:?}", proxy.listen_addr))?;
-            self_signed_pair(&folder, &[url], tls.self_made_years)?
+            self_signed_pair(&folder, &[url], tls.self_signed_years)?
         }
     };
     let version = |is: bool, version: Version| is.then_some(version);

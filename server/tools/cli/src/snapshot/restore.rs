@@ -80,7 +80,7 @@ async fn initial_members(member: &Config) -> anyhow::Result<InitialCluster> {
         "give --name and --initial-advertise-peer-urls as --initial-cluster has them";
     let with_advice = |error: config::Error| anyhow!("{error}: {ADVICE}");
     let own = member.listed().map_err(with_advice)?;
-    if let Err(error) = member.check_founding() {
+    if let Err(error) = member.check_bootstrap() {
         // As in etcd, URLs that resolve to the same address are equal.
         let listed = discovery::resolve_urls(own.iter()).await;
         let advertised = discovery::resolve_urls(member.advertise_peer.iter()).await;
