@@ -3,3 +3,4 @@
 pub(crate) mod compatibility;
 pub(crate) mod direction;
 pub(crate) mod manual;
+pub(crate) mod package;

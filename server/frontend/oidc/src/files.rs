@@ -82,7 +82,9 @@ impl SavedKeys {
                 let saved: Saved =
                     serde_json::from_slice(&bytes).map_err(|error| error.to_string())?;
                 let is_same = saved.issuer == source.url && saved.fetched_from == url;
-                is_same.then(|| KeySet::of(saved.key_set)).transpose()
+                is_same
+                    .then(|| KeySet::from_document(saved.key_set))
+                    .transpose()
             })
             .unwrap_or_else(|error| {
                 warn!(path = %path.display(), error, "ignoring the saved keys of an OIDC issuer");

@@ -1,0 +1,194 @@
+//! `cairn backup`: writes an archive of a cluster, and restores a cluster from it.
+//!
+//! Owns: the archiver, and the commands that list, verify and restore what it wrote.
+//!
+//! Must never know: how an archive is laid out and encrypted (`archive`), or a running member's insides.
+//!
+//! Start reading in `run`.
+//!
+//! Writing: `run.rs` is the archiver. In it `follow.rs` archives the journal with the times that `clocks.rs` chooses, and
+//! `upkeep.rs` takes, verifies and deletes bases. `survey.rs` and `scrub.rs` check what the archive still has, and
+//! `status.rs` reports on all of them. `history.rs` finds the cluster's history, and `base.rs` takes a database.
+//!
+//! Reading: `newest.rs` chooses a history, `moment.rs` finds the objects for a moment, and `replay.rs` builds its state,
+//! for `restore.rs`, `verify.rs` and `log.rs`.
+
+mod base;
+mod clocks;
+mod follow;
+mod history;
+mod list;
+mod log;
+mod moment;
+mod newest;
+mod pending;
+mod progress;
+mod replay;
+mod restore;
+mod rows;
+mod run;
+mod scratch;
+mod scrub;
+mod status;
+mod survey;
+mod upkeep;
+mod verify;
+
+use std::{
+    fs,
+    io::{self, Write},
+    process::ExitCode,
+    time::Duration,
+};
+
+use anyhow::{Context, anyhow};
+use archive::{Archive, Key, Keys, Location, Variables};
+use client::Members;
+use config::{Backup, BackupTask};
+use jiff::Timestamp;
+use process::{
+    allocator,
+    command::{FAILED, wait_for_signal},
+    files, format_error,
+};
+use serde::Serialize;
+
+use self::scratch::Scratch;
+
+/// How long threads get at exit to remove their temporary files. A thread may hang in a cancelled call.
+const CLEAN_UP: Duration = Duration::from_secs(2);
+
+/// Runs a `cairn backup` command. Errors go to standard error.
+pub fn start(backup: &Backup) -> ExitCode {
+    // Archives and temporary files hold all keys, and password hashes.
+    files::keep_private();
+    // These run in the background in a small pod, and free megabytes for each log object. A restore needs speed instead.
+    if matches!(backup.task, BackupTask::Run(..) | BackupTask::Verify { .. }) {
+        allocator::disable_page_retention();
+    }
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
+    let done = runtime.context("could not start the runtime").and_then(|runtime| {
+        let is_service = matches!(backup.task, BackupTask::Run(..));
+        let done = runtime.block_on(async {
+            tokio::select! {
+                done = run(backup) => done,
+                // The archiver handles signals itself: it must write its pending entries first.
+                signal = wait_for_signal(), if !is_service => signal.and(Err(anyhow!("interrupted; run the command again"))),
+            }
+        });
+        runtime.shutdown_timeout(CLEAN_UP);
+        done
+    });
+    let Err(error) = done else {
+        return ExitCode::SUCCESS;
+    };
+    if error.is::<OutputClosed>() {
+        return ExitCode::SUCCESS;
+    }
+    let error = format_error(&error);
+    eprintln!("Error: {error}");
+    if let Some(path) = &backup.result_file {
+        let _ = fs::write(path, error);
+    }
+    ExitCode::from(FAILED)
+}
+
+async fn run(backup: &Backup) -> anyhow::Result<()> {
+    let place: Location = backup.archive.parse()?;
+    let variables: Variables = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect();
+    let former = backup.former_key_files.iter().map(|path| Key::read(path));
+    let keys = Keys {
+        current: backup.key_file.as_deref().map(Key::read).transpose()?,
+        former: former.collect::<Result<_, _>>()?,
+        allow_unencrypted: backup.allow_unencrypted,
+    };
+    let open = async |create| {
+        let archive = Archive::open(&place, &variables, create).await;
+        archive.map(|archive| archive.with_keys(keys.clone()))
+    };
+    let scratch = || {
+        Scratch::new(
+            backup
+                .scratch_dir
+                .clone()
+                .unwrap_or_else(std::env::temp_dir),
+        )
+    };
+    let members =
+        |client| Members::new(client).map(|members| members.with_discovery(backup.all_members));
+    match &backup.task {
+        BackupTask::Run(client, settings) => {
+            logging::init_default(false)?;
+            let (members, scratch) = (members(client)?, scratch()?);
+            run::run(open(true).await?, members, settings, scratch).await
+        }
+        BackupTask::Now(client) => {
+            let (members, scratch) = (members(client)?, scratch()?);
+            // Create no archive unless a member responds.
+            members.check().await?;
+            let base = base::back_up_now(&open(true).await?, &members, &scratch).await?;
+            let text = format!(
+                "Backed up revision {} (index {}) to {place}: {} bytes, {} compressed",
+                base.revision, base.index, base.bytes, base.compressed_bytes
+            );
+            print_result(backup, &base, &text)
+        }
+        BackupTask::List => list::list(&open(false).await?, backup.json).await,
+        BackupTask::Verify { history, all } => {
+            verify::verify_history(&open(false).await?, history, *all, &scratch()?, backup.json)
+                .await
+        }
+        BackupTask::Log { key, history } => {
+            log::log(&open(false).await?, key, history, &scratch()?, backup.json).await
+        }
+        BackupTask::Restore(wanted) => {
+            let output = restore::Output::of(&wanted.output)?;
+            let to = moment::parse(&wanted.to)?;
+            let restored = match output.check()? {
+                Some(earlier) => earlier,
+                None => {
+                    let folder = backup.scratch_dir.as_deref().unwrap_or(output.folder());
+                    let scratch = Scratch::new(folder.to_owned())?;
+                    restore::restore(&open(false).await?, wanted, to, output.clone(), &scratch)
+                        .await?
+                }
+            };
+            print_result(backup, &restored, &output.describe(&restored))
+        }
+    }
+}
+
+fn print_result(backup: &Backup, result: &impl Serialize, text: &str) -> anyhow::Result<()> {
+    let json = serde_json::to_string(result)?;
+    if let Some(path) = &backup.result_file {
+        fs::write(path, &json).with_context(|| format!("could not write {}", path.display()))?;
+    }
+    print_line(if backup.json { &json } else { text })
+}
+
+/// The reader of standard output has read enough, as `head` does. That is no failure.
+#[derive(Debug, thiserror::Error)]
+#[error("standard output is closed")]
+struct OutputClosed;
+
+fn print_line(line: &str) -> anyhow::Result<()> {
+    match writeln!(io::stdout(), "{line}") {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(OutputClosed.into()),
+        written => written.context("could not write to standard output"),
+    }
+}
+
+/// Now, in milliseconds since 1970.
+fn now() -> i64 {
+    Timestamp::now().as_millisecond()
+}
+
+/// The delay after consecutive failures: one second, doubled each time up to `longest`.
+fn backoff(failures: u32, longest: Duration) -> Duration {
+    Duration::from_secs(1 << failures.saturating_sub(1).min(16)).min(longest)
+}

@@ -1,0 +1,319 @@
+//! `cairn backup restore`: writes the state at a moment as a snapshot or a data directory.
+
+use std::{
+    fs::{self, File},
+    io::{self, BufWriter, Write},
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, ensure};
+use archive::{Archive, Listing, plan};
+use aws_lc_rs::digest;
+use config::{BackupRestore, RestoreOutput};
+use contract::{IDENTITY_FILE, Identity, backup::Restored};
+use datadir::{folder_of, read_identity, sync_folder, write_synced};
+use snapshot::{InitialCluster, InitialMember, Revisions, Rows, Target};
+use tokio::task::spawn_blocking;
+
+use super::{
+    moment::{self, RestoreSource},
+    progress::with_progress,
+    replay::{DamagedBase, Replayed, replay},
+    rows::{Restorable, Users},
+    scratch::Scratch,
+};
+
+/// A restored cluster starts this far above the newest archived revision. Clients may have seen revisions that were
+/// never archived.
+const UNSEEN_REVISIONS: u64 = 1_000_000_000;
+/// Under an operator: the result of the restore, in the data directory.
+const RESULT_FILE: &str = "cairn-restored.json";
+/// Bytes that are written at once.
+const BUFFER_BYTES: usize = 1 << 20;
+
+/// What a restore creates.
+#[derive(Clone)]
+pub(super) enum Output {
+    Snapshot(PathBuf),
+    Member {
+        founding: InitialCluster,
+        target: Target,
+        cluster_uid: Option<String>,
+    },
+}
+
+impl Output {
+    /// # Errors
+    /// The member is not in its cluster.
+    pub fn of(output: &RestoreOutput) -> anyhow::Result<Self> {
+        match output {
+            RestoreOutput::Snapshot(path) => Ok(Self::Snapshot(path.clone())),
+            RestoreOutput::Member {
+                data_dir,
+                wal_dir,
+                name,
+                initial_cluster,
+                token,
+                cluster_uid,
+            } => {
+                ensure!(
+                    initial_cluster.contains_key(name),
+                    "--initial-cluster has no member {name:?}: give --name as it stands there"
+                );
+                let members = initial_cluster.iter().map(|(name, urls)| InitialMember {
+                    name: name.clone(),
+                    peer_urls: urls.iter().cloned().collect(),
+                });
+                Ok(Self::Member {
+                    cluster_uid: cluster_uid.clone(),
+                    founding: InitialCluster {
+                        name: name.clone(),
+                        members: members.collect(),
+                        token: token.clone(),
+                    },
+                    target: Target {
+                        data_dir: data_dir.clone(),
+                        wal_dir: wal_dir.clone(),
+                    },
+                })
+            }
+        }
+    }
+
+    /// Checks that the output does not exist. Returns the earlier result if the operator's pod runs a second time.
+    pub fn check(&self) -> anyhow::Result<Option<Restored>> {
+        let folder = self.folder();
+        ensure!(
+            folder.is_dir(),
+            "there is no folder {}: create it first",
+            folder.display()
+        );
+        match self {
+            Self::Snapshot(path) => ensure!(
+                !path.exists(),
+                "{} exists already: name a file that does not",
+                path.display()
+            ),
+            Self::Member {
+                founding,
+                target,
+                cluster_uid,
+            } => {
+                if let Some(uid) = cluster_uid
+                    && let Some(identity) = read_identity(&target.data_dir)?
+                    && (&identity.cluster_uid, &identity.member) == (uid, &founding.name)
+                    && let Ok(result) = fs::read(target.data_dir.join(RESULT_FILE))
+                {
+                    return Ok(Some(serde_json::from_slice(&result)?));
+                }
+                target.check()?;
+            }
+        }
+        Ok(None)
+    }
+
+    /// What was created, and what to do next.
+    pub fn describe(&self, restored: &Restored) -> String {
+        let Restored {
+            revision,
+            index,
+            bump_revision,
+            ..
+        } = restored;
+        match self {
+            Self::Member {
+                founding, target, ..
+            } => format!(
+                "Restored revision {revision} (index {index}) to {path}. Start the member {} with --data-dir={path}",
+                founding.name,
+                path = target.data_dir.display()
+            ),
+            Self::Snapshot(path) => format!(
+                "Restored revision {revision} (index {index}) to the snapshot {path}. Create the data directory of each \
+                 member with: cairn snapshot restore {path} --bump-revision {bump_revision} --mark-compacted --data-dir …",
+                path = path.display()
+            ),
+        }
+    }
+
+    /// The parent folder of the output.
+    pub fn folder(&self) -> &Path {
+        match self {
+            Self::Snapshot(path) => folder_of(path),
+            Self::Member { target, .. } => folder_of(&target.data_dir),
+        }
+    }
+}
+
+/// Restores a moment.
+///
+/// # Errors
+/// The moment cannot be restored. The error says what to do, and no partial output remains.
+pub(super) async fn restore(
+    archive: &Archive,
+    wanted: &BackupRestore,
+    to: plan::Target,
+    output: Output,
+    scratch: &Scratch,
+) -> anyhow::Result<Restored> {
+    let all = moment::list_for(archive, to).await?;
+    let found = moment::find(archive, &all, &wanted.history, to).await?;
+    let users = if wanted.keep_users {
+        let newest = moment::find(archive, &all, "", plan::Target::Newest).await;
+        let newest = newest.context("--keep-users needs the newest moment of the archive")?;
+        let state = replay_from_any_base(archive, &all, newest, scratch).await?;
+        Some(Users::read(state.machine.published().view.snapshot())?)
+    } else {
+        None
+    };
+    let (history, warnings) = (found.history.to_string(), found.warnings.clone());
+    for warning in &warnings {
+        eprintln!("Warning: {warning}");
+    }
+    let state = replay_from_any_base(archive, &all, found, scratch).await?;
+    // The maximum over all histories: clients may have seen the revisions of an earlier restore.
+    let newest = all.iter().map(Listing::revision).max().unwrap_or_default();
+    let created = spawn_blocking(move || {
+        let state = state;
+        let published = state.machine.published();
+        let revision = published.view.revision();
+        let unseen = u64::try_from(newest.saturating_sub(revision)).unwrap_or_default();
+        let restored = Restored {
+            history,
+            index: published.applied.index,
+            revision,
+            bump_revision: unseen.saturating_add(UNSEEN_REVISIONS),
+            cluster_id: String::new(),
+            warnings,
+        };
+        create(
+            &Restorable {
+                state: published.view.snapshot(),
+                users: users.as_ref(),
+            },
+            &output,
+            restored,
+        )
+    });
+    with_progress(|| "writing the restored database".to_owned(), created).await?
+}
+
+async fn replay_from_any_base(
+    archive: &Archive,
+    all: &[Listing],
+    mut found: RestoreSource,
+    scratch: &Scratch,
+) -> anyhow::Result<Replayed> {
+    loop {
+        eprintln!(
+            "Restoring history {} from the base at index {} and {} log objects behind it",
+            found.history,
+            found.base.name.index,
+            found.objects.len()
+        );
+        match replay(archive, &found, scratch, None).await {
+            Err(error) if error.is::<DamagedBase>() => {
+                let Some(earlier) = found.with_earlier_base(all) else {
+                    return Err(error);
+                };
+                eprintln!("Warning: {error}");
+                found = earlier;
+            }
+            replayed => return replayed,
+        }
+    }
+}
+
+fn create(rows: &impl Rows, output: &Output, mut restored: Restored) -> anyhow::Result<Restored> {
+    let revisions = Revisions {
+        bump: restored.bump_revision,
+        mark_compacted: true,
+    };
+    let create_member = |founding, target| {
+        ::snapshot::restore_rows(rows, founding, &revisions, target)
+            .map(|member| format!("{:x}", member.cluster_id))
+    };
+    match output {
+        Output::Snapshot(path) => write_snapshot(rows, path)
+            .with_context(|| format!("could not write {}", path.display()))?,
+        Output::Member {
+            founding,
+            target,
+            cluster_uid: None,
+        } => restored.cluster_id = create_member(founding, target)?,
+        Output::Member {
+            founding,
+            target,
+            cluster_uid: Some(uid),
+        } => {
+            // The bootstrap guard refuses data without an identity, so one rename puts both in place.
+            let workspace = Scratch::new(output.folder().to_owned())?.create_workspace(0)?;
+            let draft = Target {
+                data_dir: workspace.path().join("data"),
+                wal_dir: target.wal_dir.clone(),
+            };
+            restored.cluster_id = create_member(founding, &draft)?;
+            let identity = Identity {
+                cluster_uid: uid.clone(),
+                member: founding.name.clone(),
+                cluster_id: Some(restored.cluster_id.clone()),
+                last_record_id: None,
+                begun: None,
+                forcing: None,
+            };
+            write_synced(
+                &draft.data_dir,
+                IDENTITY_FILE,
+                &serde_json::to_vec(&identity)?,
+            )?;
+            write_synced(
+                &draft.data_dir,
+                RESULT_FILE,
+                &serde_json::to_vec(&restored)?,
+            )?;
+            fs::rename(&draft.data_dir, &target.data_dir)
+                .with_context(|| format!("could not create {}", target.data_dir.display()))?;
+            sync_folder(output.folder())?;
+        }
+    }
+    Ok(restored)
+}
+
+/// Writes a snapshot for etcd's tools, with its checksum at the end. The file gets its name only when it is complete.
+fn write_snapshot(rows: &impl Rows, path: &Path) -> anyhow::Result<()> {
+    let folder = folder_of(path);
+    let workspace = Scratch::new(folder.to_owned())?.create_workspace(0)?;
+    let draft = tempfile::NamedTempFile::new_in(workspace.path())?;
+    write_summed(rows, draft.as_file())?;
+    draft.as_file().sync_all()?;
+    draft.persist_noclobber(path).map_err(|error| error.error)?;
+    Ok(sync_folder(folder)?)
+}
+
+fn write_summed(rows: &impl Rows, file: &File) -> io::Result<()> {
+    let mut summed = HashingWriter {
+        file: BufWriter::with_capacity(BUFFER_BYTES, file),
+        sum: digest::Context::new(&digest::SHA256),
+    };
+    ::snapshot::write(rows, ::snapshot::plan(rows)?, &mut summed)?;
+    let HashingWriter { mut file, sum } = summed;
+    file.write_all(sum.finish().as_ref())?;
+    file.flush()
+}
+
+struct HashingWriter<'a> {
+    file: BufWriter<&'a File>,
+    sum: digest::Context,
+}
+
+impl Write for HashingWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let n = self.file.write(bytes)?;
+        self.sum.update(&bytes[..n]);
+        Ok(n)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}

@@ -1,0 +1,85 @@
+//! Detects the addresses that the flags do not set, the same way as etcd.
+
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{IpAddr, SocketAddr, UdpSocket},
+};
+
+use config::{Config, Url};
+use tracing::{info, warn};
+
+/// The default advertised URLs.
+const PEER: &str = "http://localhost:2380";
+const CLIENT: &str = "http://localhost:2379";
+/// The listen address that means all addresses of the machine.
+const ALL: &str = "0.0.0.0";
+/// Pairs of a local address and an unassigned remote one. The route between them is the default route.
+const DEFAULT_ROUTE_PROBES: [(&str, &str); 2] =
+    [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")];
+
+/// Advertises the address of the default route instead of `localhost`, if the member listens on all addresses.
+pub(crate) fn advertise_default_host(config: &mut Config) {
+    let found = |listen: &[Url], advertised: &[String], default: &str| {
+        let url = listen.iter().min_by_key(|url| url.as_str())?;
+        let port = url.port_or_known_default()?;
+        (advertised == [default] && url.host_str() == Some(ALL)).then_some(port)
+    };
+    let client = found(&config.listen_client, &config.advertise_client, CLIENT);
+    // Only if no other flag sets this member's peer URLs: they must match its entry in the initial cluster.
+    let alone = BTreeSet::from([PEER.to_owned()]);
+    let own = config.initial_cluster.get(&config.name);
+    let peer = found(&config.listen_peer, &config.advertise_peer, PEER)
+        .filter(|_| config.name != "default" && own == Some(&alone));
+    if client.is_none() && peer.is_none() {
+        return;
+    }
+    let host = match default_host() {
+        Ok(host) => host,
+        Err(error) => return info!(%error, "failed to detect default host"),
+    };
+    info!(%host, "detected default host for advertise");
+    let url = |port| format!("http://{}", SocketAddr::new(host, port));
+    if let Some(port) = client {
+        config.advertise_client = vec![url(port)];
+    }
+    if let Some(port) = peer {
+        let name = config.name.clone();
+        config.advertise_peer = vec![url(port)];
+        config
+            .initial_cluster
+            .insert(name, BTreeSet::from([url(port)]));
+    }
+}
+
+/// The source address of the default route. No packet is sent.
+fn default_host() -> io::Result<IpAddr> {
+    let leave = |(from, to): (&str, &str)| {
+        let socket = UdpSocket::bind(from)?;
+        socket.connect(to)?;
+        Ok(socket.local_addr()?.ip())
+    };
+    leave(DEFAULT_ROUTE_PROBES[0])
+        .or_else(|error| leave(DEFAULT_ROUTE_PROBES[1]).map_err(|_| error))
+}
+
+/// The source address for calls to peers, with the feature gate `SetMemberLocalAddr`: the first suitable advertised
+/// peer address.
+pub(crate) fn local_address(config: &Config) -> Option<IpAddr> {
+    if !config.set_member_local_addr {
+        return None;
+    }
+    let urls = config.advertise_peer.iter();
+    let mut addresses = urls.filter_map(|url| {
+        let url: Url = url.parse().ok()?;
+        url.host_str()?.parse::<IpAddr>().ok()
+    });
+    let local = addresses.find(|address| !address.is_loopback() && !address.is_unspecified());
+    if local.is_none() {
+        warn!(
+            "advertise-peer-urls" = ?config.advertise_peer,
+            "unable to set a member local address due to lack of suitable local addresses"
+        );
+    }
+    local
+}

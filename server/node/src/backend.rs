@@ -1,0 +1,336 @@
+//! The node as the client API sees it: proposals and linearizable reads here, and one module for each group of services.
+//! `auth.rs` has the permissions.
+
+mod keys;
+mod leases;
+mod members;
+mod upkeep;
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use api::{
+    Backend,
+    backend::{Identity, Limits, MemberState, Versions},
+};
+use budget::Budget;
+use prost::Message;
+use proto::etcdserverpb::{AlarmMember, AlarmType, InternalRaftRequest, RequestHeader};
+use state::{AuthInfo, Error, Published, Reply, validate, version};
+use tokio::{
+    sync::oneshot,
+    time::{sleep, timeout, timeout_at},
+};
+use tracing::warn;
+
+use super::{
+    raft::{Proposal, Ticket},
+    shared::{MAX_APPLY_GAP, MAX_PRIORITY_GAP, Shared, Snapshot},
+    tasks, telemetry,
+};
+
+/// Polling interval for a lease revocation, a new leader, or the entry of a token.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The backend of the client API.
+#[derive(Clone)]
+pub(crate) struct NodeBackend {
+    shared: Arc<Shared>,
+}
+
+/// Unwraps the reply that a request of this kind gets.
+macro_rules! expect_reply {
+    ($reply:expr, $kind:ident) => {
+        match $reply {
+            Reply::$kind(response) => Ok(response),
+            // Request IDs are unique, so a reply of another kind belongs to another request. The outcome is unknown.
+            _ => Err(Error::Stopped),
+        }
+    };
+}
+use expect_reply;
+
+impl NodeBackend {
+    pub fn new(shared: Arc<Shared>) -> Self {
+        Self { shared }
+    }
+
+    pub(super) fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    fn published(&self) -> Arc<Published<Snapshot>> {
+        self.shared.published.load_full()
+    }
+
+    /// Proposes a request without a user. See [`Self::propose_by`].
+    pub fn propose(
+        &self,
+        request: InternalRaftRequest,
+    ) -> impl Future<Output = Result<Reply, Error>> + Send {
+        self.propose_by(AuthInfo::default(), Box::new(request))
+    }
+
+    /// Proposes a user's request and waits until it is applied.
+    ///
+    /// The request has a field for each kind, and is well over a kilobyte. The box avoids copying it from future to
+    /// future.
+    pub async fn propose_by(
+        &self,
+        by: AuthInfo,
+        mut request: Box<InternalRaftRequest>,
+    ) -> Result<Reply, Error> {
+        let shared = &self.shared;
+        let id = self.set_header(by, &mut request).map_err(trace_failure)?;
+        validate::check_request(&request)?;
+        let asked = state::request_type(&request);
+        let length = request.encoded_len();
+        if length > shared.settings.max_request_bytes {
+            return Err(trace_failure(Error::RequestTooLarge));
+        }
+        let answered = self.answer_bytes(&request);
+        let _counted = shared.budget.hold_request(length);
+        let began = shared.now();
+        let deadline = shared.instant_of(began + shared.settings.request_timeout());
+        let mut ticket = None;
+        let outcome = timeout_at(deadline.into(), async {
+            let waiting = shared.wait_for(id).count_failure_on_drop();
+            // The expected size of the response counts too, so requests with large responses wait for each other.
+            let reservation = shared.budget.reserve_write(length.saturating_add(answered));
+            let ticket = ticket.insert(Ticket::new(reservation.await));
+            let mut data = Vec::with_capacity(length);
+            request.encode_raw(&mut data);
+            drop(request);
+            spans::event("Send raft proposal");
+            shared.inbox.push_proposal(Proposal {
+                data: data.into(),
+                deadline,
+                ticket: Arc::clone(ticket),
+            });
+            shared.inbox.announce(&shared.to_raft).await?;
+            let reply = waiting.wait_for_reply().await;
+            spans::event("Receive raft result");
+            reply
+        });
+        let outcome = outcome.await;
+        let took = shared.now().saturating_sub(began);
+        let through = !matches!(outcome, Err(_) | Ok(Err(Error::Stopped)));
+        shared.counters.record_request(asked, took, through);
+        match outcome {
+            Ok(outcome) => outcome,
+            Err(_) if ticket.is_some_and(|ticket| ticket.is_taken()) => {
+                Err(trace_failure(shared.timeout_since(began)))
+            }
+            Err(_) => Err(trace_failure(Error::NotProposed)),
+        }
+    }
+
+    /// Refuses a request while too many entries are unapplied. As in etcd, this comes before authentication.
+    pub(super) fn admit_more(&self, request: &InternalRaftRequest) -> Result<(), Error> {
+        let shared = &self.shared;
+        let committed = shared.raft.committed.load(Ordering::Acquire);
+        let applied = shared.applied.load(Ordering::Acquire);
+        let gap = if shared.settings.priority_request && request.lease_revoke.is_some() {
+            MAX_PRIORITY_GAP
+        } else {
+            MAX_APPLY_GAP
+        };
+        if committed > applied + gap {
+            Err(Error::TooManyRequests)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Sets the ID and the user of a request, unless too many entries are unapplied.
+    pub fn set_header(
+        &self,
+        by: AuthInfo,
+        request: &mut InternalRaftRequest,
+    ) -> Result<u64, Error> {
+        self.admit_more(request)?;
+        let id = self.shared.next_id();
+        request.header = Some(RequestHeader {
+            id,
+            username: by.username,
+            auth_revision: by.revision,
+        });
+        Ok(id)
+    }
+
+    /// Refuses a request that would exceed the quota, and raises the NOSPACE alarm, as in etcd.
+    async fn admit_size(&self, cost: i64) -> Result<(), Error> {
+        let Some(quota) = state::cost::quota(self.shared.settings.quota_bytes) else {
+            return Ok(());
+        };
+        let raised = {
+            let published = self.shared.published.load();
+            if cost == 0 || published.view.size().saturating_add(cost) < quota {
+                return Ok(());
+            }
+            let own = self.shared.settings.member_id;
+            published.alarms.is_raised_by(own, AlarmType::Nospace)
+        };
+        if !raised {
+            warn!("a request would go beyond the quota; raising the NOSPACE alarm");
+            // Boxed: few calls get here, but the future would enlarge all of them.
+            Box::pin(tasks::raise_no_space(Arc::clone(&self.shared), Vec::new())).await;
+        }
+        Err(Error::NoSpace)
+    }
+
+    /// Reads a state on a blocking thread.
+    async fn read_blocking<T: Send + 'static>(
+        &self,
+        published: Arc<Published<Snapshot>>,
+        read: impl FnOnce(&Published<Snapshot>) -> Result<T, mvcc::Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let read = tokio::task::spawn_blocking(move || read(&published)).await;
+        self.map_store_error(read.map_err(|_| Error::Stopped)?)
+    }
+
+    /// Converts a store error to a client error. Any other store error is fatal for the node.
+    pub(super) fn map_store_error<T>(&self, result: Result<T, mvcc::Error>) -> Result<T, Error> {
+        result.map_err(|error| {
+            Error::of_store(&error).unwrap_or_else(|| {
+                self.shared.fail_node(error);
+                Error::Stopped
+            })
+        })
+    }
+
+    /// Runs a request that only the leader can answer. Retries while there is no leader, up to the request timeout.
+    async fn ask_leader<T, F>(&self, ask: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let limit = self.shared.settings.request_timeout();
+        let asked = timeout(limit, async {
+            loop {
+                let answer = ask().await;
+                if !is_leaderless(&answer) {
+                    return answer;
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        });
+        let asked = asked.await;
+        asked.map_err(|_| match self.shared.leader() {
+            0 => Error::NoLeader,
+            _ => Error::Timeout,
+        })?
+    }
+}
+
+/// Records in the span why a proposal was not applied.
+pub(super) fn trace_failure(error: Error) -> Error {
+    spans::record_error(&error);
+    error
+}
+
+/// Whether another attempt may find the leader.
+fn is_leaderless<T>(answer: &Result<T, Error>) -> bool {
+    matches!(
+        answer,
+        Err(Error::NotLeader | Error::NoLeader | Error::Unhealthy)
+    )
+}
+
+impl Backend for NodeBackend {
+    fn identity(&self) -> Identity {
+        Identity {
+            cluster_id: self.shared.settings.cluster_id,
+            member_id: self.shared.settings.member_id,
+        }
+    }
+
+    fn member_state(&self) -> MemberState {
+        let shared = &self.shared;
+        let published = shared.published.load();
+        let own = published.members.get(shared.settings.member_id);
+        MemberState {
+            revision: published.view.revision(),
+            term: shared.raft.term.load(Ordering::Acquire),
+            leader: shared.leader(),
+            is_learner: own.is_some_and(|member| member.is_learner),
+            leaderless_for: shared.leaderless_for(),
+        }
+    }
+
+    fn limits(&self) -> Limits {
+        let settings = &self.shared.settings;
+        Limits {
+            max_request_bytes: settings.max_request_bytes,
+            max_txn_ops: settings.max_txn_ops,
+            max_concurrent_streams: settings.max_concurrent_streams,
+            leaderless_grace: 3 * settings.election,
+            slow: settings.slow,
+        }
+    }
+
+    fn versions(&self) -> Versions {
+        let published = self.shared.published.load();
+        Versions {
+            server: version::SERVER.to_string(),
+            cluster: published.cluster_version.map(|version| version.to_string()),
+            storage: published.storage_version.map(|version| version.to_string()),
+        }
+    }
+
+    fn alarms(&self) -> Vec<AlarmMember> {
+        self.shared.published.load().alarms.of(AlarmType::None)
+    }
+
+    fn meter(&self) -> &Arc<api::Meter> {
+        &self.shared.meter
+    }
+
+    fn budget(&self) -> &Budget {
+        &self.shared.budget
+    }
+
+    fn metrics(&self) -> String {
+        telemetry::metrics(&self.shared)
+    }
+
+    async fn wait_linearizable(&self) -> Result<(), Error> {
+        let shared = &self.shared;
+        let committed = || shared.raft.committed.load(Ordering::Acquire);
+        if shared.raft.reads_alone.load(Ordering::Acquire)
+            && shared.applied.load(Ordering::Acquire) >= committed()
+        {
+            return Ok(());
+        }
+        let read = async {
+            let (reader, index) = oneshot::channel();
+            shared.inbox.push_reader(reader);
+            shared.inbox.announce(&shared.to_raft).await?;
+            let index = index.await.map_err(|_| Error::Stopped)?;
+            shared.wait_applied(index).await;
+            Ok(())
+        };
+        match timeout(shared.settings.request_timeout(), read).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) => {
+                shared.counters.failed_reads.fetch_add(1, Ordering::Relaxed);
+                Err(error)
+            }
+            Err(_) => {
+                shared.counters.slow_reads.fetch_add(1, Ordering::Relaxed);
+                Err(Error::Timeout)
+            }
+        }
+    }
+
+    fn is_serving(&self) -> bool {
+        let shared = &self.shared;
+        let stops = shared.settings.stop_service_on_defrag;
+        !stops || shared.counters.defragmenting.load(Ordering::Relaxed) == 0
+    }
+
+    fn needs_credentials(&self) -> bool {
+        self.is_auth_enabled()
+    }
+}

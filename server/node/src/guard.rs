@@ -1,0 +1,309 @@
+//! The bootstrap guard: reads the bootstrap record and the disk, waits if needed, and maintains the identity file.
+//!
+//! The decision table is in the crate `record`. The order of steps makes every crash safe:
+//! 1. The identity is synced, with the bootstrap settings.
+//! 2. The node creates and syncs the data.
+//! 3. The record is marked as used, and the mark is synced. Only then are clients and peers served.
+//!
+//! After a crash before step 2 the member starts over, with nothing lost. After a crash between 2 and 3 it finds its
+//! data, which needs no record, even if the WAL is empty. If the disk is lost after 3, the member finds a used record.
+//!
+//! For `force-new`, the member first syncs its intent to the identity, then changes its WAL. It records completion
+//! before it serves any request. Forcing twice would lose the writes in between.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context, bail};
+use config::{Config, Guard};
+use contract::{Decision, Disk, IDENTITY_FILE, Identity, Pod, Record, Refusal, decide_start};
+use datadir::{read_identity, write_synced};
+use process::format_error;
+use tracing::{info, warn};
+
+use crate::{Node, front::Front, security::MemberTls};
+
+/// How often a waiting member reads its record.
+const POLL: Duration = Duration::from_millis(250);
+/// Delay before a joining member retries when no member of the cluster responds.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Starts the node once the member may start.
+///
+/// # Errors
+/// A [`Refusal`], or the node fails to start.
+pub(crate) async fn start(
+    config: &mut Config,
+    guard: &Guard,
+    front: &Front,
+    secured: &MemberTls,
+) -> anyhow::Result<Node> {
+    loop {
+        let guarded = wait(config, guard, front).await?;
+        match Node::start(config, true, secured).await {
+            Ok(node) => {
+                failpoint::GUARD_BEFORE_MARK.hit();
+                guarded.mark_started(node.cluster_id())?;
+                return Ok(node);
+            }
+            // Pod names may not resolve yet, other members may still be starting, and the record may change.
+            Err(error) if error.is::<crate::NoAnswer>() => {
+                let why = format_error(&error);
+                warn!(
+                    error = why,
+                    "no member of the cluster to join responds yet; retrying"
+                );
+                front.set_wait_reason(&why);
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            Err(error) => return Err(guarded.handle_failed_start(error)),
+        }
+    }
+}
+
+/// Writes the refusal as the pod's termination message, for the operator.
+pub(crate) fn write_termination_message(guard: &Guard, refusal: &Refusal) {
+    let path = &guard.termination_log;
+    // The kubelet creates the file. Outside a pod nothing would read it.
+    if !path.exists() {
+        return;
+    }
+    let words = serde_json::to_vec(&refusal.termination()).unwrap_or_default();
+    if let Err(error) = fs::write(path, words) {
+        warn!(%error, path = %path.display(), "could not write the termination message");
+    }
+}
+
+/// Waits until the member may start, and sets the bootstrap flags in `config`.
+async fn wait(config: &mut Config, guard: &Guard, front: &Front) -> anyhow::Result<AdmittedMember> {
+    let pod = Pod {
+        uid: guard.pod_uid.clone(),
+        cluster_uid: guard.cluster_uid.clone(),
+        member: config.name.clone(),
+    };
+    let mut logged_reason = String::new();
+    loop {
+        match evaluate(config, guard, &pod)? {
+            Evaluation::Start(guarded) => return Ok(*guarded),
+            Evaluation::Wait(why) if why != logged_reason => {
+                info!(
+                    why,
+                    record = %guard.record.display(),
+                    "waiting for the bootstrap record"
+                );
+                front.set_wait_reason(&why);
+                logged_reason = why;
+            }
+            Evaluation::Wait(_) => {}
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+enum Evaluation {
+    Start(Box<AdmittedMember>),
+    Wait(String),
+}
+
+/// Evaluates the disk and the record once. Writes only if the member bootstraps or is forced.
+fn evaluate(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Evaluation> {
+    let disk = Disk {
+        data: datadir::has_data(config)?,
+        identity: read_identity(&config.data_dir)?,
+    };
+    let (record, problem) = match read_record(&guard.record) {
+        Ok(record) => (record, None),
+        Err(problem) => (None, Some(format!("the record cannot be read: {problem}"))),
+    };
+    // Existing data needs neither record nor marks, so errors in those must not block it.
+    let used = match &record {
+        Some(record) if !disk.data => is_marked(&guard.marks, record)?,
+        _ => false,
+    };
+    match decide_start(&disk, record.as_ref(), used, pod) {
+        Decision::Run => {
+            if let Some(problem) = problem {
+                warn!(
+                    problem,
+                    "starting on the existing data without the bootstrap record"
+                );
+            }
+            let own = |record: &Record| record.member_pod_uid.as_ref() == Some(&pod.uid);
+            let record = record
+                .filter(own)
+                .filter(|record| record.bootstrap_settings().is_some());
+            let guarded = AdmittedMember::new(config, guard, disk, record, pod);
+            guarded.restore_bootstrap_flags(config);
+            Ok(Evaluation::Start(guarded))
+        }
+        Decision::Begin => {
+            let mut guarded = AdmittedMember::new(config, guard, disk, record, pod);
+            match guarded.begin(config)? {
+                Some(problem) => Ok(Evaluation::Wait(problem)),
+                None => Ok(Evaluation::Start(guarded)),
+            }
+        }
+        Decision::Force(record) => {
+            let mut guarded = AdmittedMember::new(config, guard, disk, None, pod);
+            guarded.force_new_cluster(config, record)?;
+            Ok(Evaluation::Start(guarded))
+        }
+        Decision::Wait(why) => Ok(Evaluation::Wait(problem.unwrap_or(why))),
+        Decision::Refuse(refusal) => Err(refusal.into()),
+    }
+}
+
+/// A member that may start.
+struct AdmittedMember {
+    data_dir: PathBuf,
+    marks: PathBuf,
+    identity: Identity,
+    /// The record to mark as used.
+    record: Option<Record>,
+    /// Whether the disk had no data before.
+    fresh: bool,
+}
+
+impl AdmittedMember {
+    fn new(
+        config: &Config,
+        guard: &Guard,
+        disk: Disk,
+        record: Option<Record>,
+        pod: &Pod,
+    ) -> Box<Self> {
+        let identity = disk.identity.unwrap_or_else(|| Identity {
+            cluster_uid: pod.cluster_uid.clone(),
+            member: pod.member.clone(),
+            cluster_id: None,
+            last_record_id: None,
+            begun: None,
+            forcing: None,
+        });
+        Box::new(Self {
+            data_dir: config.data_dir.clone(),
+            marks: guard.marks.clone(),
+            identity,
+            record,
+            fresh: !disk.data,
+        })
+    }
+
+    /// Sets the flags of the original bootstrap. An empty WAL is bootstrapped with them.
+    fn restore_bootstrap_flags(&self, config: &mut Config) {
+        if let Some(begun) = &self.identity.begun {
+            // Newer flags may contradict a bootstrap that finished long ago. That is harmless, because the WAL has the
+            // membership.
+            let _ = config.begin(begun.join, &begun.initial_cluster, &begun.token);
+        }
+    }
+
+    /// Writes the identity and sets the flags from the record. Returns the problem if the record is unusable.
+    fn begin(&mut self, config: &mut Config) -> anyhow::Result<Option<String>> {
+        let Some((record, begun)) = self
+            .record
+            .as_ref()
+            .and_then(|r| Some((r, r.bootstrap_settings()?)))
+        else {
+            bail!("a member cannot begin without a record");
+        };
+        if let Err(error) = config.begin(begun.join, &begun.initial_cluster, &begun.token) {
+            return Ok(Some(format!("the record cannot be acted on: {error}")));
+        }
+        // Check first that the mark can be written. Without it, a member that lost its disk could bootstrap twice.
+        write_synced(&self.marks, ".writable", b"").context("nothing was touched")?;
+        info!(action = ?record.action, record = record.record_id, "bootstrapping as the bootstrap record says");
+        self.identity.last_record_id = Some(record.record_id.clone());
+        self.identity.begun = Some(begun);
+        datadir::make_private(&self.data_dir)?;
+        // Sync the folder's directory entry. A mount point has none on its own disk, and needs none.
+        if let Some(parent) = self.data_dir.parent() {
+            let _ = datadir::sync_folder(parent);
+        }
+        self.write_identity()?;
+        Ok(None)
+    }
+
+    /// Records the intent to force a new cluster, and sets `--force-new-cluster`.
+    fn force_new_cluster(&mut self, config: &mut Config, record: String) -> anyhow::Result<()> {
+        self.restore_bootstrap_flags(config);
+        info!(record, "forcing a new cluster as the bootstrap record says");
+        self.identity.forcing = Some(record);
+        self.write_identity()?;
+        config.force_new_cluster = true;
+        Ok(())
+    }
+
+    /// Handles a failed start. If the member cannot be forced, its WAL is unchanged, so the intent is cleared again.
+    fn handle_failed_start(mut self, error: anyhow::Error) -> anyhow::Error {
+        match error.downcast::<crate::Unfit>() {
+            Ok(unfit) => {
+                self.identity.forcing = None;
+                match self.write_identity() {
+                    Ok(()) => Refusal::NotForced(unfit.to_string()).into(),
+                    Err(error) => error,
+                }
+            }
+            Err(error) => error,
+        }
+    }
+
+    /// Runs once the data is durable. Stores the cluster ID and marks the record as used, so this pod cannot act on it
+    /// again, even after losing its disk.
+    fn mark_started(mut self, cluster_id: u64) -> anyhow::Result<()> {
+        let cluster_id = Some(format!("{cluster_id:x}"));
+        if let Some(record) = self.identity.forcing.take() {
+            self.identity.last_record_id = Some(record);
+            self.identity.cluster_id.clone_from(&cluster_id);
+            self.write_identity()?;
+        }
+        if self.identity.cluster_id != cluster_id {
+            self.identity.cluster_id = cluster_id;
+            // Only informational: the data has the ID too.
+            if let Err(error) = self.write_identity() {
+                warn!(
+                    error = format_error(&error),
+                    "could not store the cluster ID in the identity file"
+                );
+            }
+        }
+        let Some(record) = &self.record else {
+            return Ok(());
+        };
+        match write_synced(&self.marks, &record.record_id, b"") {
+            Err(error) if self.fresh => Err(error),
+            Err(error) => {
+                // Existing data still runs. But until the record says `run`, a disk lost now would go unnoticed.
+                warn!(
+                    error = format_error(&error),
+                    "could not mark the record as used"
+                );
+                Ok(())
+            }
+            Ok(()) => Ok(()),
+        }
+    }
+
+    fn write_identity(&self) -> anyhow::Result<()> {
+        let text = serde_json::to_vec(&self.identity)?;
+        write_synced(&self.data_dir, IDENTITY_FILE, &text)
+    }
+}
+
+/// Whether a record was already used. An unreadable folder must not count as "no".
+fn is_marked(marks: &Path, record: &Record) -> anyhow::Result<bool> {
+    let mark = marks.join(&record.record_id);
+    mark.try_exists()
+        .with_context(|| format!("could not check whether {} exists", mark.display()))
+}
+
+fn read_record(path: &Path) -> Result<Option<Record>, String> {
+    match datadir::read_small_file(path) {
+        Ok(Some(text)) => Record::parse(&text).map(Some),
+        Ok(None) => Ok(None),
+        Err(error) => Err(format_error(&error)),
+    }
+}

@@ -1,0 +1,242 @@
+//! Sets up the limits and the audit stream, and gives the limiter what it needs of the store.
+
+use std::{
+    fs::File,
+    io,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use anyhow::{Context, bail};
+use api::{Caller, Interception, Interceptor};
+use audit::Audit;
+use bytes::Bytes;
+use client::collector_channel;
+use config::{AuditLog, Config};
+use limiter::{Limiter, Rules};
+use logging::RotatingFile;
+use proto::etcdserverpb::RangeRequest;
+use reload::Changes;
+use state::{AuthInfo, Published};
+use tls::Tls;
+use tokio::{
+    task::{JoinSet, spawn_blocking},
+    time::sleep,
+};
+use tracing::{info, warn};
+
+use super::{NodeBackend, Snapshot, lock_lessor, shared::Shared};
+
+/// How often idle accounts are dropped.
+const IDLE_POLL: Duration = Duration::from_millis(500);
+/// How often ended leases are looked for.
+const LEASE_POLL: Duration = Duration::from_millis(100);
+const MAX_FILE_BYTES: usize = 1 << 20;
+const COLLECTOR_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The interceptor that the flags describe, if any.
+///
+/// # Errors
+/// The file of limits is invalid, or an audit output cannot be opened.
+pub(super) fn open(config: &Config) -> anyhow::Result<Option<Interceptor>> {
+    let limiter = config.limits_file.as_deref().map(|path| {
+        let limiter = Limiter::default();
+        let rules = reload::read(path, MAX_FILE_BYTES).map_err(anyhow::Error::from);
+        let rules = rules.and_then(|bytes| parse_rules(&bytes, config.guard.is_some()));
+        let unusable = || format!("--cairn-limits-file={} cannot be used", path.display());
+        limiter.set_rules(rules.with_context(unusable)?);
+        anyhow::Ok(Arc::new(limiter))
+    });
+    let audit = config.audit.as_ref().map(|of| open_audit(of, &config.name));
+    let (limiter, audit) = (limiter.transpose()?, audit.transpose()?);
+    Ok((limiter.is_some() || audit.is_some()).then_some(Interceptor { limiter, audit }))
+}
+
+/// Refuses rules that would never match, except under the operator. There they may be from before an upgrade, which
+/// must not stop the members, and the cluster's status reports them.
+fn parse_rules(bytes: &[u8], is_operated: bool) -> anyhow::Result<Rules> {
+    let rules = Rules::parse(bytes)?;
+    match rules.find_unmatchable() {
+        Some(problem) if is_operated => warn!(problem, "a rule of the limits may never match"),
+        Some(problem) => {
+            bail!("{problem}. If the rule is meant as it stands, add literal: true to it")
+        }
+        None => {}
+    }
+    Ok(rules)
+}
+
+fn open_audit(settings: &config::Audit, member: &str) -> anyhow::Result<Arc<Audit>> {
+    let mut audit = Audit::new(audit::Settings {
+        member: member.to_owned(),
+        reads: settings.reads,
+        values: settings.values,
+        required: settings.required,
+    });
+    match &settings.log {
+        // A rotation would rename a pipe or a device.
+        Some(AuditLog::File(path, _)) if path.exists() && !path.is_file() => {
+            let file = File::options().append(true).open(path);
+            audit.add_file(file.context("--cairn-audit-log cannot be used")?)?;
+        }
+        Some(AuditLog::File(path, rotation)) => {
+            let file = RotatingFile::open(path, rotation);
+            audit.add_file(file.context("--cairn-audit-log cannot be used")?)?;
+        }
+        Some(AuditLog::Stdout) => audit.add_file(io::stdout())?,
+        None => {}
+    }
+    if let Some(url) = &settings.collector {
+        let options = tls::Options {
+            trusted_ca: settings.collector_ca.clone(),
+            ..tls::Options::default()
+        };
+        let tls =
+            Tls::load("audit", options).context("--cairn-audit-otlp-ca-file cannot be used")?;
+        audit.add_collector(|| {
+            tokio::spawn(Arc::clone(&tls).reload_on_change());
+            collector_channel(url, &tls, COLLECTOR_DIAL_TIMEOUT)
+        })?;
+    }
+    Ok(Arc::new(audit))
+}
+
+/// Starts the tasks of the limiter, if there is one.
+pub(super) fn spawn(tasks: &mut JoinSet<()>, shared: &Arc<Shared>, config: &Config) {
+    let (Some(limiter), Some(path)) = (shared.limiter(), &config.limits_file) else {
+        return;
+    };
+    tasks.spawn(apply_changes(
+        Arc::clone(shared),
+        Arc::clone(limiter),
+        path.clone(),
+        config.guard.is_some(),
+    ));
+    tasks.spawn(count_prefixes(Arc::clone(shared), Arc::clone(limiter)));
+    let accounts = Arc::clone(limiter);
+    tasks.spawn(async move {
+        loop {
+            sleep(IDLE_POLL).await;
+            accounts.drop_idle();
+        }
+    });
+    let (shared, limiter) = (Arc::clone(shared), Arc::clone(limiter));
+    tasks.spawn(async move {
+        loop {
+            sleep(LEASE_POLL).await;
+            limiter
+                .leases()
+                .sweep(|id| lock_lessor(&shared).contains(id));
+        }
+    });
+}
+
+/// Applies the file when it changes. An unusable file leaves the limits as they are.
+async fn apply_changes(
+    shared: Arc<Shared>,
+    limiter: Arc<Limiter>,
+    path: PathBuf,
+    is_operated: bool,
+) {
+    let mut changes = Changes::new(path.clone(), MAX_FILE_BYTES, None);
+    loop {
+        let rules = changes.wait().await;
+        let rules = rules
+            .and_then(|bytes| parse_rules(&bytes, is_operated).map_err(|error| error.to_string()));
+        let unusable = &shared.counters.limits_file_unusable;
+        unusable.store(rules.is_err(), Ordering::Relaxed);
+        match rules {
+            Ok(rules) => {
+                limiter.set_rules(rules);
+                info!(path = %path.display(), "loaded the limits");
+            }
+            Err(error) => {
+                warn!(path = %path.display(), error, "the file of limits cannot be used; the previous limits stay");
+            }
+        }
+    }
+}
+
+/// Reads the size of each prefix that gets a limit, one at a time.
+async fn count_prefixes(shared: Arc<Shared>, limiter: Arc<Limiter>) {
+    loop {
+        let load = || {
+            let view = &shared.published.load().view;
+            (
+                view.map_snapshot(Snapshot::without_cache_fill),
+                view.revision(),
+            )
+        };
+        let (count, view) = limiter.stored().begin_count(load).await;
+        let prefix = count.prefix().to_vec();
+        let end = proto::keys::prefix_end(&prefix);
+        match spawn_blocking(move || view.stored_bytes(&prefix, end.as_deref())).await {
+            Ok(Ok(bytes)) => limiter.stored().finish_count(&count, bytes),
+            Ok(Err(error)) => return shared.fail_node(error),
+            Err(_) => return,
+        }
+    }
+}
+
+impl Interception for NodeBackend {
+    fn interceptor(&self) -> Option<&Interceptor> {
+        self.shared().interceptor.as_ref()
+    }
+
+    async fn user_name(&self, caller: &Caller) -> Option<String> {
+        Some(self.identify(caller).await.ok()??.username)
+    }
+
+    fn is_permitted(
+        &self,
+        user: Option<&str>,
+        is_write: bool,
+        key: &[u8],
+        range_end: &[u8],
+    ) -> bool {
+        if !self.is_auth_enabled() {
+            return true;
+        }
+        let auth = &self.shared().published.load().auth;
+        let by = AuthInfo {
+            username: user.unwrap_or_default().to_owned(),
+            revision: auth.revision(),
+        };
+        let check = if is_write {
+            state::Auth::check_write
+        } else {
+            state::Auth::check_read
+        };
+        check(auth, &by, key, range_end).is_ok()
+    }
+
+    fn key_count_at_most(&self, key: &[u8], range_end: &[u8]) -> u64 {
+        let view = &self.shared().published.load().view;
+        view.key_count_at_most(key, range_end)
+    }
+
+    fn has_few_keys(&self, lease: i64, limit: usize) -> bool {
+        let view = &self.shared().published.load().view;
+        let keys = self.map_store_error(view.first_lease_keys(lease, limit + 1));
+        keys.is_ok_and(|keys| keys.len() <= limit)
+    }
+
+    fn value_length(&self, key: &[u8]) -> Option<usize> {
+        let found = value_length(&self.shared().published.load(), Bytes::copy_from_slice(key));
+        self.map_store_error(found).ok()?
+    }
+}
+
+/// The length of a key's value; `None` if the key does not exist.
+pub(super) fn value_length(
+    state: &Published<Snapshot>,
+    key: Bytes,
+) -> Result<Option<usize>, mvcc::Error> {
+    let get = RangeRequest {
+        key,
+        ..RangeRequest::default()
+    };
+    let found = state.view.range(&get)?;
+    Ok(found.kvs.first().map(|kv| kv.value.len()))
+}

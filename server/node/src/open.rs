@@ -1,0 +1,647 @@
+//! Opens a data directory for a node. A new directory is bootstrapped and an existing one is recovered. One that
+//! belongs to another member is refused unchanged.
+
+use std::{
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use anyhow::{Context, ensure};
+use config::Config;
+use consensus::Boot;
+use datadir::{
+    DataPaths, LOG,
+    database::{self, Engines, Source},
+    failure::Damaged,
+    has_log, make_private, owner, received, sync_folder,
+};
+use engine::RocksEngine;
+use process::{files, format_error};
+use prost::Message;
+use proto::raftpb::{Entry, EntryType, HardState};
+use state::{Applied, Machine, Member, members};
+use tracing::{info, warn};
+use wal::{Metadata, OsVfs, SnapshotMark, Vfs, Wal};
+
+use super::{
+    bootstrap::Founding,
+    forced::{self, LocalState},
+    takeover,
+};
+
+/// Suffix of data that is kept but no longer used.
+const SUPERSEDED: &str = "superseded";
+/// Advice for data with missing parts.
+const REPLACE: &str = "Put the data back as it was, or remove this member from the cluster, \
+                       delete its data directory and add it again";
+/// The term of the bootstrap entries.
+pub(super) const FOUNDING_TERM: u64 = 1;
+
+/// A node's parts before it runs.
+pub(crate) struct NodeParts {
+    pub metadata: Metadata,
+    /// The initial peers. Later changes come from the log.
+    pub members: Vec<Member>,
+    pub wal: Wal<OsVfs>,
+    pub engine: Arc<RocksEngine>,
+    pub engines: Engines,
+    /// The folder for received snapshots.
+    pub snapshot_folder: PathBuf,
+    pub machine: Machine<RocksEngine>,
+    pub boot: Boot,
+    /// With `--force-new-cluster`, the index of the entry that removes the last other member. Otherwise 0.
+    pub alone_from: u64,
+    pub leftovers: Leftovers,
+}
+
+/// Files that the start has imported and no longer needs. They stay as long as the start can still fail, because the
+/// etcd that left them could not restart without them.
+pub(crate) struct Leftovers {
+    /// etcd's database.
+    database: Option<PathBuf>,
+    /// The folder for received snapshots.
+    snapshots: PathBuf,
+    /// The last entry in the state.
+    applied: u64,
+}
+
+impl Leftovers {
+    /// Renames etcd's database, so that no etcd starts on the stale state. Deletes received snapshots that are
+    /// installed.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn clear(&self) -> anyhow::Result<()> {
+        if let Some(database) = &self.database {
+            rename_superseded(database)?;
+        }
+        // The engine's lock is held, so no other process writes there.
+        received::remove_parts(&self.snapshots)
+            .and_then(|()| received::delete_received_in(&self.snapshots, self.applied))
+            .with_context(|| format!("could not clean {}", self.snapshots.display()))
+    }
+}
+
+/// Opens or creates the contents of the data directory.
+pub(crate) async fn open(
+    config: &Config,
+    min_lease_ttl: i64,
+    client: &peer::Client,
+) -> anyhow::Result<NodeParts> {
+    let vfs = Arc::new(if config.unsafe_no_fsync {
+        OsVfs::without_sync()
+    } else {
+        OsVfs::new()
+    });
+    let places = DataPaths::of(config);
+    let (folder, log) = (&places.folder, &places.log);
+    for folder in [&config.data_dir, folder, &places.snapshot_folder()] {
+        files::warn_of_access(folder);
+    }
+    // Check first, because opening the WAL changes it.
+    engine::check(&places.engine()).context("could not open the engine")?;
+    let mut founding = None;
+    // Fails if an etcd runs on this directory: it locks its database and its WAL.
+    let mut left = left_by_etcd(&places)?;
+    let mut old = None;
+    if has_log(&vfs, log)? {
+        let applied = left.as_ref().map(|left| left.applied);
+        old = takeover::inspect(config, &places, applied, client).await?;
+    } else {
+        let new = Founding::find(config, client).await?;
+        make_private(&config.data_dir)?;
+        vfs.create_dir(folder)
+            .with_context(|| format!("could not make {}", folder.display()))?;
+        create_log(config, &vfs, &places, left.as_ref(), new.metadata())?;
+        failpoint::BOOT_AFTER_CREATE_LOG.hit();
+        founding = Some(new);
+    }
+    // Open the WAL at its newest snapshot record. That is the start, if the state for it exists. An interrupted
+    // conversion may have added a record that is newer than the database.
+    let at_most = old.as_ref().map_or(u64::MAX, |old| old.applied);
+    let (mut wal, mut recovered) = open_log(config, &vfs, log, at_most)?;
+    if let Some(repair) = &recovered.repair {
+        warn!(segment = %repair.segment.display(), copy = %repair.copy.display(),
+            "cut a torn tail off the log; nothing in it was acknowledged");
+    }
+    if is_unfounded(config, &wal, &recovered) {
+        let new = match founding {
+            Some(new) => new,
+            None => Founding::find(config, client).await?,
+        };
+        write_bootstrap_entries(config, log, &new, &mut wal, &mut recovered)?;
+        founding = Some(new);
+    }
+    let metadata = recovered.metadata;
+    let owner = owner(&metadata);
+    engine::record_owner(&places.engine(), &owner).context("could not open the engine")?;
+    failpoint::BOOT_AFTER_CLAIM.hit();
+    let options = state::Options {
+        member_id: metadata.node_id,
+        quota_bytes: config.quota_bytes,
+        max_learners: config.max_learners,
+        min_lease_ttl,
+    };
+    if let Some(old) = old {
+        old.convert(config, &places, options, &mut wal)?;
+        drop(wal);
+        (wal, recovered) = open_log(config, &vfs, log, u64::MAX)?;
+        left = None;
+    }
+    if let Some(left) = &mut left {
+        left.is_of_other_log = is_of_other_log(&vfs, &places, &wal, left.applied)?;
+    }
+    let engine = Arc::new(newest_state(&places, &owner, left.as_ref(), &recovered)?);
+    datadir::complete_state(&engine, options, |index| wal.reader().term(index))?;
+    let machine = Machine::open(Arc::clone(&engine), options)?;
+    let applied = machine.published().applied.index;
+    let opened = (wal, recovered);
+    let end_of_etcd = left.as_ref().map(|left| left.applied.index);
+    let (mut wal, mut recovered) =
+        align_log_with_state(config, &vfs, &places, &machine, end_of_etcd, opened)?;
+    takeover::check_imported_members(&places, &wal, recovered.start.mark, &machine.published())?;
+    let mut alone_from = 0;
+    // A cluster that was bootstrapped in this start has nothing to recover from.
+    if config.force_new_cluster && founding.is_none() {
+        let left = LocalState {
+            own: Member {
+                id: metadata.node_id,
+                peer_urls: config.advertise_peer.clone(),
+                ..Member::default()
+            },
+            removed: machine.published().members.is_removed(metadata.node_id),
+            conf_state: &machine.conf_state(),
+            applied,
+            hard_state: raise_to_log_term(
+                recovered.hard_state,
+                wal.reader().term(wal.last_index()).unwrap_or_default(),
+            ),
+            keeps_all: config.guard.is_some(),
+        };
+        if forced::restart_alone(&mut wal, &left)? {
+            drop(wal);
+            (wal, recovered) = open_log(config, &vfs, log, applied)?;
+        }
+        alone_from = recovered.hard_state.commit();
+    }
+    let boot = read_boot_state(&wal, &machine, recovered, applied)?;
+    let published = machine.published();
+    ensure!(
+        applied == 0 || !published.members.is_empty(),
+        "the state in {} has no members: an etcd before 3.6 keeps them elsewhere; upgrade it to \
+         3.6 first, and let it run once",
+        folder.display()
+    );
+    let members = match (published.members.is_empty(), founding) {
+        (false, _) => published.members.iter().cloned().collect(),
+        (true, Some(founding)) => founding.members,
+        // No entry of the joined cluster's log is applied yet, so only its members know their IDs. If none responds,
+        // they still reach this member by its URLs.
+        (true, None) if config.join => match Founding::join(config, client).await {
+            Ok(founding) => founding.members,
+            Err(error) => {
+                warn!(
+                    error = format_error(&error),
+                    "could not get the member list from peers; continuing with the local log"
+                );
+                Vec::new()
+            }
+        },
+        (true, None) => Founding::of(config).members,
+    };
+    Ok(NodeParts {
+        metadata,
+        members,
+        wal,
+        engine,
+        engines: places.engines(),
+        snapshot_folder: places.snapshot_folder(),
+        machine,
+        boot,
+        alone_from,
+        leftovers: Leftovers {
+            database: Some(places.database()).filter(|database| database.exists()),
+            snapshots: places.snapshot_folder(),
+            applied,
+        },
+    })
+}
+
+/// Makes the WAL continue the state of `machine`, and reopens it if needed. It was opened at its newest snapshot
+/// record. `end_of_etcd` is the last entry in the database that etcd left.
+fn align_log_with_state(
+    config: &Config,
+    vfs: &Arc<OsVfs>,
+    places: &DataPaths,
+    machine: &Machine<RocksEngine>,
+    end_of_etcd: Option<u64>,
+    (mut wal, mut recovered): (Wal<OsVfs>, wal::Recovered),
+) -> anyhow::Result<(Wal<OsVfs>, wal::Recovered)> {
+    let (log, applied) = (&places.log, machine.published().applied.index);
+    if applied < recovered.start.mark.index {
+        // That snapshot was never installed. The WAL may reach further back.
+        drop(wal);
+        (wal, recovered) = open_log(config, vfs, log, applied).with_context(|| {
+            Damaged(format!(
+                "the engine in {} ends at entry {applied}, and the log begins behind it: parts of \
+                 this member's data are missing. {REPLACE}",
+                places.engine().display()
+            ))
+        })?;
+    }
+    if applied > wal.last_index() && end_of_etcd == Some(applied) {
+        restart_log_after_state(&mut wal, places, machine, recovered.hard_state)?;
+        drop(wal);
+        (wal, recovered) = open_log(config, vfs, log, applied)?;
+    }
+    let last = wal.last_index();
+    ensure!(
+        applied <= last,
+        Damaged(format!(
+            "the engine in {} holds entry {applied}, but the log in {} ends at {last}: parts of \
+             the log are missing. {REPLACE}",
+            places.engine().display(),
+            log.display()
+        ))
+    );
+    Ok((wal, recovered))
+}
+
+/// Restarts the WAL after a state that etcd left ahead of it, as after a received snapshot.
+///
+/// etcd applies committed entries while it writes them to its WAL, so a crash can leave them only in its database. It
+/// has acknowledged neither those entries nor later ones to its peers. etcd can also start on the restarted WAL, which
+/// it may have to if this start fails.
+fn restart_log_after_state(
+    wal: &mut Wal<OsVfs>,
+    places: &DataPaths,
+    machine: &Machine<RocksEngine>,
+    hard_state: HardState,
+) -> anyhow::Result<()> {
+    let published = machine.published();
+    let Applied { index, term } = published.applied;
+    warn!(
+        applied = index,
+        "last-index" = wal.last_index(),
+        "etcd stopped before its log had all applied entries; restarting the log after the applied index"
+    );
+    let mark = SnapshotMark { index, term };
+    // Write the file before the WAL record: etcd needs a file for each record, but no record for each file.
+    datadir::write_snap(&published, &places.snapshot_folder())?;
+    sync_folder(&places.snapshot_folder())?;
+    let hard_state = raise_to_log_term(hard_state, term);
+    wal.restart_at(mark, machine.conf_state(), &hard_state)
+        .context("could not restart the log after the applied index")
+}
+
+/// The state in the database that an etcd left.
+struct LeftByEtcd {
+    file: PathBuf,
+    applied: Applied,
+    /// Whether it belongs to another log than this member's.
+    is_of_other_log: bool,
+}
+
+/// Finds the state in the database that an etcd left. `None` if there is no database, or it can be ignored: an etcd that
+/// is started on Cairn's data creates one before it fails.
+///
+/// # Errors
+/// When an etcd runs on this directory, or the file is damaged and the member has no engine.
+fn left_by_etcd(places: &DataPaths) -> anyhow::Result<Option<LeftByEtcd>> {
+    let file = places.database();
+    if !file.exists() {
+        return Ok(None);
+    }
+    match database::inspect_etcd(&file)? {
+        database::EtcdDatabase::State(applied) => Ok(Some(LeftByEtcd {
+            file,
+            applied,
+            is_of_other_log: false,
+        })),
+        database::EtcdDatabase::Nothing(why) => {
+            warn!(file = %file.display(), why, "ignoring a database of etcd that holds no state");
+            Ok(None)
+        }
+        // Everything that etcd acknowledged is in the WAL, and the start checks that the WAL continues the engine.
+        database::EtcdDatabase::Damaged(error) if places.engines().exists() => {
+            warn!(file = %file.display(), error = format_error(&error),
+                "ignoring a damaged database of etcd; this member has a state of its own");
+            Ok(None)
+        }
+        database::EtcdDatabase::Damaged(error) => {
+            Err(error).with_context(|| format!("could not read etcd's database {}", file.display()))
+        }
+    }
+}
+
+/// Whether a state that ends with `applied` belongs to another log than this member's. An etcd that is started without
+/// the member's `--wal-dir` finds no log and founds a new cluster in the data directory.
+fn is_of_other_log(
+    vfs: &OsVfs,
+    places: &DataPaths,
+    wal: &Wal<OsVfs>,
+    applied: Applied,
+) -> anyhow::Result<bool> {
+    let usual = places.folder.join(LOG);
+    let differs = wal
+        .reader()
+        .term(applied.index)
+        .is_some_and(|term| term != applied.term);
+    // etcd before 3.5 does not store the term.
+    Ok((differs && applied.term > 0) || (usual != places.log && has_log(vfs, &usual)?))
+}
+
+/// Opens or builds the engine with the newest local state. The candidates are the member's own engine, the database
+/// that etcd left, and the received snapshot at which the WAL begins.
+fn newest_state(
+    places: &DataPaths,
+    owner: &str,
+    left: Option<&LeftByEtcd>,
+    log: &wal::Recovered,
+) -> anyhow::Result<RocksEngine> {
+    let engines = places.engines();
+    let own = if engines.exists() {
+        let engine = engines.open()?;
+        let applied = state::persisted(&engine)?.map_or(0, |state| state.applied.index);
+        Some((engine, applied))
+    } else {
+        None
+    };
+    let own_applied = own.as_ref().map_or(0, |(_, applied)| *applied);
+    // Ignoring it loses nothing if the log continues the engine.
+    let left = left.filter(|left| {
+        let is_needed = !left.is_of_other_log || own_applied < log.continues || own.is_none();
+        if !is_needed {
+            warn!(file = %left.file.display(), "ignoring a database of etcd that belongs to another log");
+        }
+        is_needed
+    });
+    let left_applied = left.map_or(0, |left| left.applied.index);
+    let folder = places.snapshot_folder();
+    let received = received::list_received(&folder)
+        .with_context(|| format!("could not list {}", folder.display()))?
+        .into_iter()
+        .find(|(index, _)| *index == log.start.mark.index);
+    match (own, received, left) {
+        (own, Some((index, file)), _) if index > own_applied.max(left_applied) => {
+            drop(own);
+            info!(index, file = %file.display(), "installing a snapshot that was received");
+            let source = Source::open(&file)?;
+            if own_applied < log.continues {
+                engines.import_alone(&source)
+            } else {
+                engines.import(&source)
+            }
+        }
+        (mut own, _, Some(left)) if left_applied > own_applied || own.is_none() => {
+            if own.take().is_some() {
+                rename_superseded(&places.engine())?;
+                engine::record_owner(&places.engine(), owner)?;
+            }
+            info!(index = left_applied, file = %left.file.display(), "taking over a database of etcd");
+            engines.import(&Source::open(&left.file)?)
+        }
+        (Some((engine, _)), ..) => Ok(engine),
+        (None, ..) => engines.open(),
+    }
+}
+
+/// Durably renames unused data to a free name, and keeps it.
+fn rename_superseded(path: &Path) -> anyhow::Result<()> {
+    let mut aside = path.with_extension(SUPERSEDED);
+    for number in 2.. {
+        if !aside.exists() {
+            break;
+        }
+        aside = path.with_extension(format!("{number}.{SUPERSEDED}"));
+    }
+    let folder = path.parent().unwrap_or(path);
+    failpoint::TAKEOVER_BEFORE_ASIDE.hit();
+    std::fs::rename(path, &aside)
+        .inspect(|()| failpoint::TAKEOVER_BEFORE_DIR_SYNC.hit())
+        .and_then(|()| sync_folder(folder))
+        .with_context(|| format!("could not rename the superseded {}", path.display()))?;
+    info!(to = %aside.display(), "renamed superseded data");
+    Ok(())
+}
+
+fn read_boot_state(
+    wal: &Wal<OsVfs>,
+    machine: &Machine<RocksEngine>,
+    recovered: wal::Recovered,
+    applied: u64,
+) -> anyhow::Result<Boot> {
+    let (first_index, last_index) = (wal.first_index(), wal.last_index());
+    let reader = wal.reader();
+    // Raft also needs the term of the entry before the first one.
+    let known = first_index.saturating_sub(1).max(1);
+    let terms = consensus::term_runs(known, last_index, |index| reader.term(index));
+    let last_term = reader.term(last_index).unwrap_or_default();
+    Ok(Boot {
+        hard_state: raise_to_log_term(recovered.hard_state, last_term),
+        conf_state: machine.conf_state(),
+        applied,
+        entries: recovered.entries,
+        first_index,
+        last_index,
+        last_term,
+        terms: terms.context("the log has entries without a term")?,
+    })
+}
+
+/// Raises the term of the hard state to that of the last entry.
+///
+/// Entries and their hard state are one write, and a power cut can keep only the entries. They may then have a later
+/// term than the stored state. A vote is sent only after that write is durable, so no vote was sent in that term. It is
+/// safe to begin the term without one.
+fn raise_to_log_term(mut state: HardState, last_term: u64) -> HardState {
+    if state.term.unwrap_or_default() < last_term {
+        warn!(
+            term = last_term,
+            "the log lacks the hard state of its last entries; continuing in their term"
+        );
+        state.term = Some(last_term);
+        state.vote = Some(0);
+    }
+    state
+}
+
+fn create_log(
+    config: &Config,
+    vfs: &Arc<OsVfs>,
+    places: &DataPaths,
+    left: Option<&LeftByEtcd>,
+    metadata: Metadata,
+) -> anyhow::Result<()> {
+    let (folder, log) = (&places.folder, &places.log);
+    ensure!(
+        !places.engine().exists(),
+        "{} holds an engine, but there is no log in {}: give --wal-dir as before, or delete the \
+         data directory if its data is not needed",
+        folder.display(),
+        log.display()
+    );
+    if let Some(parent) = log.parent() {
+        vfs.create_dir(parent)
+            .with_context(|| format!("could not make {}", parent.display()))?;
+        ensure!(
+            !is_mount_point(log, parent),
+            "{} is a mount point, which a new log cannot take the place of: give a folder in it as \
+             --wal-dir",
+            log.display()
+        );
+    }
+    ensure!(
+        left.is_none(),
+        "{} is a database of etcd, but there is no log in {}: give --wal-dir as that etcd had it, \
+         or make a data directory of the database with 'etcdutl snapshot restore'",
+        places.database().display(),
+        log.display()
+    );
+    let created = Wal::create(Arc::clone(vfs), log, metadata, log_options(config));
+    created.with_context(|| format!("could not make the log {}", log.display()))?;
+    Ok(())
+}
+
+fn is_mount_point(folder: &Path, parent: &Path) -> bool {
+    let device = |path: &Path| std::fs::metadata(path).map(|found| found.dev()).ok();
+    device(folder).is_some_and(|own| device(parent) != Some(own))
+}
+
+fn log_options(config: &Config) -> wal::Options {
+    wal::Options {
+        segment_bytes: config.wal_segment_bytes,
+        ..wal::Options::default()
+    }
+}
+
+fn open_log(
+    config: &Config,
+    vfs: &Arc<OsVfs>,
+    log: &Path,
+    at_most: u64,
+) -> anyhow::Result<(Wal<OsVfs>, wal::Recovered)> {
+    Wal::open(Arc::clone(vfs), log, at_most, log_options(config))
+        .with_context(|| format!("could not open the log {}", log.display()))
+}
+
+/// Whether the member's bootstrap must be done, or repeated with the same ID.
+///
+/// A crash between creating the WAL and its first append leaves it empty. A crash during the bootstrap leaves a WAL
+/// without a hard state, which every later append would have written. After a power cut it may hold some of the
+/// bootstrap entries.
+fn is_unfounded(config: &Config, wal: &Wal<OsVfs>, recovered: &wal::Recovered) -> bool {
+    recovered.hard_state == HardState::default() && (!config.join || wal.last_index() == 0)
+}
+
+/// Writes the bootstrap entries to such a WAL. A joining member writes none.
+fn write_bootstrap_entries(
+    config: &Config,
+    log: &Path,
+    founding: &Founding,
+    wal: &mut Wal<OsVfs>,
+    recovered: &mut wal::Recovered,
+) -> anyhow::Result<()> {
+    ensure!(
+        recovered.metadata == founding.metadata(),
+        "the log in {} was made for another member or cluster: give the --initial-cluster and \
+         --initial-cluster-token that it was made with, or delete the data directory",
+        log.display()
+    );
+    if config.join {
+        return Ok(());
+    }
+    let (entries, hard_state) = founding_entries(&founding.members);
+    wal.append(&entries, Some(&hard_state), true)
+        .context("could not write the founding entries")?;
+    failpoint::BOOT_AFTER_FOUND.hit();
+    recovered.entries = entries;
+    recovered.hard_state = hard_state;
+    info!(member = %format_args!("{:x}", founding.member_id),
+        cluster = %format_args!("{:x}", founding.cluster_id), "founded a cluster");
+    Ok(())
+}
+
+/// The first entries of a new cluster's log. They are identical on all members, so they count as committed.
+fn founding_entries(members: &[Member]) -> (Vec<Entry>, HardState) {
+    let changes = members::bootstrap_changes(members);
+    let count = changes.len() as u64;
+    let entries = changes.iter().zip(1..).map(|(change, index)| Entry {
+        r#type: Some(EntryType::EntryConfChange as i32),
+        term: Some(FOUNDING_TERM),
+        index: Some(index),
+        data: Some(change.encode_to_vec().into()),
+    });
+    let hard_state = HardState {
+        term: Some(FOUNDING_TERM),
+        vote: Some(0),
+        commit: Some(count),
+    };
+    (entries.collect(), hard_state)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    fn config(folder: &Path) -> Config {
+        let args = [
+            format!("--data-dir={}", folder.display()),
+            "--name=a".to_owned(),
+            "--initial-advertise-peer-urls=http://127.0.0.1:1".to_owned(),
+            "--initial-cluster=a=http://127.0.0.1:1,b=http://127.0.0.1:2".to_owned(),
+        ];
+        let parsed = config::parse(args.into_iter(), std::iter::empty(), |_| {
+            unreachable!("no file is named")
+        });
+        match parsed {
+            Ok(config::Command::Run(config)) => *config,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn entries_that_lost_their_state_begin_their_term_without_a_vote() {
+        let state = |term, vote| HardState {
+            term: Some(term),
+            vote: Some(vote),
+            commit: Some(5),
+        };
+        assert_eq!(raise_to_log_term(state(2, 7), 3), state(3, 0));
+        for last_term in [0, 1, 2] {
+            assert_eq!(raise_to_log_term(state(2, 7), last_term), state(2, 7));
+        }
+    }
+
+    /// The bootstrap entries and their hard state are one write. A power cut can keep a part of it.
+    #[test]
+    fn a_founding_that_a_power_cut_tore_is_done_again() {
+        let folder = tempfile::tempdir().unwrap();
+        let config = config(folder.path());
+        let founding = Founding::of(&config);
+        let (entries, hard_state) = founding_entries(&founding.members);
+        assert_eq!(entries.len(), 2);
+        for whole in 0..=entries.len() {
+            let vfs = Arc::new(OsVfs::new());
+            let log = folder.path().join(format!("wal{whole}"));
+            let options = wal::Options::default();
+            let made = Wal::create(Arc::clone(&vfs), &log, founding.metadata(), options);
+            made.unwrap().append(&entries[..whole], None, true).unwrap();
+            for _ in 0..2 {
+                let (mut wal, mut recovered) = open_log(&config, &vfs, &log, u64::MAX).unwrap();
+                if is_unfounded(&config, &wal, &recovered) {
+                    write_bootstrap_entries(&config, &log, &founding, &mut wal, &mut recovered)
+                        .unwrap();
+                }
+                assert_eq!(wal.last_index(), 2);
+                assert_eq!(
+                    (&recovered.entries, recovered.hard_state),
+                    (&entries, hard_state)
+                );
+            }
+        }
+    }
+}

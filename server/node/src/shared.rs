@@ -1,0 +1,489 @@
+//! The state that a node's threads and request tasks share.
+
+use std::{
+    collections::BTreeMap,
+    error::Error as StdError,
+    path::PathBuf,
+    sync::{
+        Arc, Mutex as StdMutex, OnceLock,
+        atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
+        mpsc::Sender,
+    },
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use arc_swap::ArcSwap;
+use budget::Budget;
+use consensus::{Role, SoftState};
+use datadir::failure::Failure;
+use engine::RocksEngine;
+use mvcc::Engine;
+use parking_lot::Mutex;
+use peer::Transport;
+use rustc_hash::FxHashMap;
+use state::{Error, Lessor, Published, Reply, ids::RequestIds};
+use tls::Tls;
+use tokio::sync::{Semaphore, oneshot, watch};
+use wal::{OsVfs, Reader};
+
+use super::{
+    apply::ApplyInput, auth::Access, inbox::Inbox, journal::Journal, peers, raft::RaftQueue,
+    snapshots::Snapshots, telemetry::Counters, watches::Watches,
+};
+
+/// The engine snapshot that readers hold.
+pub(crate) type Snapshot = <RocksEngine as Engine>::Snapshot;
+/// Maximum bytes of peer messages queued for raft. Beyond that, peer streams are not read.
+pub(crate) const STEP_BYTES: usize = 64 << 20;
+/// Bytes for each permit of that budget.
+pub(crate) const STEP_UNIT: usize = 1 << 10;
+/// As in etcd, a leader trusts its own leadership unless raft has been stalled for more than this many ticks.
+const ACTIVE_TICKS: u32 = 3;
+/// New requests are refused while more committed entries than this are unapplied, as in etcd.
+pub(crate) const MAX_APPLY_GAP: u64 = 5000;
+/// The limit for lease revocations, which free resources, with the feature gate `PriorityRequest`.
+pub(crate) const MAX_PRIORITY_GAP: u64 = 2 * MAX_APPLY_GAP;
+
+type Waiter = oneshot::Sender<Result<Reply, Error>>;
+
+/// Settings that do not change.
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    pub member_id: u64,
+    pub cluster_id: u64,
+    pub name: String,
+    pub advertise_client: Vec<String>,
+    pub advertise_peer: Vec<String>,
+    pub tick: Duration,
+    pub election: Duration,
+    pub max_request_bytes: usize,
+    pub max_txn_ops: usize,
+    pub max_concurrent_streams: u32,
+    pub quota_bytes: i64,
+    pub strict_reconfig: bool,
+    /// etcd's feature gates of the same names.
+    pub fast_lease_keep_alive: bool,
+    pub priority_request: bool,
+    pub stop_service_on_defrag: bool,
+    /// The thresholds for logging slow requests.
+    pub slow: api::SlowThresholds,
+    /// For etcd's metric: name, stage, and whether it is enabled.
+    pub feature_gates: Vec<(&'static str, &'static str, bool)>,
+    /// A peer stream is closed after this time without data.
+    pub peer_read_timeout: Duration,
+}
+
+impl Settings {
+    /// The request timeout: time for the disk and for two elections, as in etcd.
+    pub fn request_timeout(&self) -> Duration {
+        Duration::from_secs(5) + 2 * self.election
+    }
+}
+
+/// The last known raft state. The fields are independent, and readers need no consistent set.
+#[derive(Debug)]
+pub(crate) struct RaftState {
+    pub leader: AtomicU64,
+    pub term: AtomicU64,
+    role: AtomicU8,
+    /// The commit index. It is stored before peers learn of it.
+    pub committed: AtomicU64,
+    /// Whether linearizable reads skip ReadIndex and only wait for `committed`. See [`consensus::Driver::reads_alone`].
+    /// It is cleared before this member sends anything that could let another member become leader.
+    pub reads_alone: AtomicBool,
+    /// When the leader was lost, in milliseconds since the origin; 0 while there is one.
+    leader_lost_ms: AtomicU64,
+    /// When the last leader was elected, likewise.
+    leader_elected_ms: AtomicU64,
+    pub leader_changes: AtomicU64,
+    /// When raft last ticked, likewise.
+    ticked_ms: AtomicU64,
+}
+
+/// The shared state of one node.
+pub(crate) struct Shared {
+    pub settings: Settings,
+    /// The current engine. Installing a snapshot replaces it.
+    pub engine: ArcSwap<RocksEngine>,
+    /// Snapshots in transfer to and from peers.
+    pub snapshots: Snapshots,
+    pub published: ArcSwap<Published<Snapshot>>,
+    /// Reads the WAL concurrently with its writers.
+    pub log: Reader<OsVfs>,
+    /// The times at which entries were applied.
+    pub journal: Journal,
+    pub raft: RaftState,
+    pub applied: AtomicU64,
+    /// After `--force-new-cluster`, peers are ignored until this entry, which removes them, is applied.
+    pub alone_from: u64,
+    pub lessor: Arc<StdMutex<Lessor>>,
+    /// Whether authentication is enabled in the published state.
+    pub auth_enabled: AtomicBool,
+    pub access: Access,
+    pub interceptor: Option<api::Interceptor>,
+    /// For metrics.
+    pub tls: Vec<Arc<Tls>>,
+    pub watches: Watches,
+    pub counters: Counters,
+    pub meter: Arc<api::Meter>,
+    pub to_raft: RaftQueue,
+    pub to_apply: Sender<ApplyInput>,
+    pub inbox: Inbox,
+    /// The memory budget for clients.
+    pub budget: Budget,
+    pub step_budget: Arc<Semaphore>,
+    transport: OnceLock<Arc<Transport>>,
+    /// The revision up to which compacted rows are deleted and their hash is stored.
+    pub compacted: watch::Sender<i64>,
+    /// The reason, once the node must stop.
+    pub ended: watch::Sender<Option<StopReason>>,
+    request_ids: Mutex<RequestIds>,
+    waiters: Mutex<FxHashMap<u64, Waiter>>,
+    applied_waiters: Mutex<BTreeMap<u64, Vec<oneshot::Sender<()>>>>,
+    origin: Instant,
+}
+
+/// Why a node stops.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum StopReason {
+    /// Shutdown was requested.
+    Asked,
+    /// It was removed from the cluster.
+    Removed,
+    /// A fatal error occurred.
+    Fatal(Failure),
+}
+
+/// The arguments of [`Shared::new`].
+pub(crate) struct SharedParts {
+    pub settings: Settings,
+    pub engine: Arc<RocksEngine>,
+    /// The folder for received snapshots.
+    pub snapshot_folder: PathBuf,
+    pub published: Arc<Published<Snapshot>>,
+    pub log: Reader<OsVfs>,
+    /// See [`Shared::alone_from`].
+    pub alone_from: u64,
+    pub lessor: Arc<StdMutex<Lessor>>,
+    pub access: Access,
+    pub interceptor: Option<api::Interceptor>,
+    pub tls: Vec<Arc<Tls>>,
+    /// Whether the duration of each call is measured.
+    pub extensive_metrics: bool,
+    /// The memory budget for clients.
+    pub budget: Budget,
+    pub to_raft: RaftQueue,
+    pub to_apply: Sender<ApplyInput>,
+}
+
+impl Shared {
+    pub fn new(parts: SharedParts) -> Self {
+        let origin = Instant::now();
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+        let now_ms = since_epoch.unwrap_or_default().as_millis() as u64;
+        let view = &parts.published.view;
+        let fragment = parts.settings.max_request_bytes + (512 << 10);
+        Self {
+            request_ids: Mutex::new(RequestIds::new(parts.settings.member_id, now_ms)),
+            applied: AtomicU64::new(parts.published.applied.index),
+            watches: Watches::new(view.revision(), fragment, parts.budget.event_bytes()),
+            compacted: watch::Sender::new(view.compact_revision()),
+            auth_enabled: AtomicBool::new(parts.published.auth.is_enabled()),
+            access: parts.access,
+            interceptor: parts.interceptor,
+            alone_from: parts.alone_from,
+            published: ArcSwap::new(parts.published),
+            log: parts.log,
+            journal: Journal::default(),
+            settings: parts.settings,
+            engine: ArcSwap::new(parts.engine),
+            snapshots: Snapshots::new(parts.snapshot_folder),
+            lessor: parts.lessor,
+            tls: parts.tls,
+            to_raft: parts.to_raft,
+            to_apply: parts.to_apply,
+            raft: RaftState {
+                leader: AtomicU64::new(0),
+                term: AtomicU64::new(0),
+                role: AtomicU8::new(0),
+                committed: AtomicU64::new(0),
+                reads_alone: AtomicBool::new(false),
+                leader_lost_ms: AtomicU64::new(1),
+                leader_elected_ms: AtomicU64::new(0),
+                leader_changes: AtomicU64::new(0),
+                ticked_ms: AtomicU64::new(0),
+            },
+            counters: Counters::default(),
+            meter: Arc::new(api::Meter::new(parts.extensive_metrics)),
+            inbox: Inbox::default(),
+            budget: parts.budget,
+            step_budget: Arc::new(Semaphore::new(STEP_BYTES / STEP_UNIT)),
+            transport: OnceLock::new(),
+            ended: watch::Sender::new(None),
+            waiters: Mutex::default(),
+            applied_waiters: Mutex::default(),
+            origin,
+        }
+    }
+
+    /// Publishes a new state. `auth_enabled` is set before a state with authentication becomes visible, and cleared
+    /// only after that state is replaced.
+    pub fn publish(&self, published: Arc<Published<Snapshot>>) {
+        let enabled = published.auth.is_enabled();
+        let revision = published.auth.revision();
+        if enabled {
+            self.auth_enabled.store(true, Ordering::Release);
+        }
+        let before = self.published.swap(published);
+        if !enabled {
+            self.auth_enabled.store(false, Ordering::Release);
+        }
+        if enabled && (!before.auth.is_enabled() || before.auth.revision() != revision) {
+            self.watches.auth_changed();
+        }
+    }
+
+    /// The limiter, with `--cairn-limits-file`.
+    pub fn limiter(&self) -> Option<&Arc<limiter::Limiter>> {
+        self.interceptor.as_ref()?.limiter.as_ref()
+    }
+
+    /// Sets the transport, once, before any thread runs.
+    pub fn set_transport(&self, transport: Arc<Transport>) {
+        // Cannot fail: there is only one caller.
+        let _ = self.transport.set(transport);
+    }
+
+    /// The peer transport. `None` only while the node starts.
+    pub fn transport(&self) -> Option<&Arc<Transport>> {
+        self.transport.get()
+    }
+
+    /// The leader's peer URLs. `None` if there is no leader, or this member is the leader.
+    pub fn leader_urls(&self) -> Option<Vec<String>> {
+        let leader = self.leader();
+        if leader == self.settings.member_id {
+            return None;
+        }
+        let published = self.published.load();
+        published
+            .members
+            .get(leader)
+            .map(|member| member.peer_urls.clone())
+    }
+
+    /// Time since the node started. Leases use this clock.
+    pub fn now(&self) -> Duration {
+        self.origin.elapsed()
+    }
+
+    /// The instant of a time on the clock of [`Shared::now`].
+    pub fn instant_of(&self, time: Duration) -> Instant {
+        self.origin + time
+    }
+
+    fn now_ms(&self) -> u64 {
+        // 0 means "never" in the fields that hold these.
+        (self.now().as_millis() as u64).max(1)
+    }
+
+    /// A request ID that is unique in the cluster.
+    pub fn next_id(&self) -> u64 {
+        self.request_ids.lock().next_id()
+    }
+
+    /// Stops the node after an error that makes its responses unreliable.
+    pub fn fail_node(&self, why: impl Into<Box<dyn StdError + Send + Sync>>) {
+        let why: Box<dyn StdError + Send + Sync> = why.into();
+        self.stop_node(StopReason::Fatal(Failure::of(&*why)));
+    }
+
+    /// Stops the node. The first reason wins.
+    pub fn stop_node(&self, why: StopReason) {
+        self.ended.send_if_modified(|ended| {
+            let first = ended.is_none();
+            if first {
+                *ended = Some(why);
+            }
+            first
+        });
+    }
+
+    /// Registers a waiter for the reply of a request.
+    pub fn wait_for(&self, id: u64) -> ReplyWaiter<'_> {
+        let (waiter, reply) = oneshot::channel();
+        self.waiters.lock().insert(id, waiter);
+        ReplyWaiter {
+            shared: self,
+            id,
+            reply: Some(reply),
+            counted: false,
+        }
+    }
+
+    /// Whether a request still has a waiter.
+    pub fn is_awaited(&self, id: u64) -> bool {
+        self.waiters.lock().contains_key(&id)
+    }
+
+    /// How many requests wait for their reply.
+    pub fn pending_count(&self) -> usize {
+        self.waiters.lock().len()
+    }
+
+    /// Sends replies to their waiters.
+    pub fn send_replies(&self, replies: Vec<(u64, Result<Reply, Error>)>) {
+        let mut answered = Vec::with_capacity(replies.len());
+        {
+            let mut waiters = self.waiters.lock();
+            for (id, reply) in replies {
+                if let Some(waiter) = waiters.remove(&id) {
+                    answered.push((waiter, reply));
+                }
+            }
+        }
+        for (waiter, reply) in answered {
+            // A caller that has given up needs no answer.
+            let _ = waiter.send(reply);
+        }
+    }
+
+    /// Records that all entries up to `index` are applied and published, and wakes their waiters.
+    pub fn set_applied(&self, index: u64) {
+        self.applied.store(index, Ordering::Release);
+        let reached = {
+            let mut waiters = self.applied_waiters.lock();
+            if waiters.first_key_value().is_none_or(|(at, _)| *at > index) {
+                return;
+            }
+            let later = waiters.split_off(&(index + 1));
+            std::mem::replace(&mut *waiters, later)
+        };
+        for waiter in reached.into_values().flatten() {
+            let _ = waiter.send(());
+        }
+    }
+
+    /// Waits until an entry is applied.
+    pub async fn wait_applied(&self, index: u64) {
+        if self.applied.load(Ordering::Acquire) >= index {
+            return;
+        }
+        let reached = {
+            let mut waiters = self.applied_waiters.lock();
+            // Check again under the lock: set_applied stores the index before it locks.
+            if self.applied.load(Ordering::Acquire) >= index {
+                return;
+            }
+            let (waiter, reached) = oneshot::channel();
+            let at = waiters.entry(index).or_default();
+            at.retain(|waiter| !waiter.is_closed());
+            at.push(waiter);
+            reached
+        };
+        let _ = reached.await;
+    }
+
+    /// Stores raft's soft state.
+    pub fn set_soft(&self, soft: SoftState) {
+        let raft = &self.raft;
+        raft.term.store(soft.term, Ordering::Release);
+        raft.role.store(soft.role as u8, Ordering::Release);
+        let before = raft.leader.swap(soft.leader, Ordering::AcqRel);
+        if before == soft.leader {
+            return;
+        }
+        if soft.leader == 0 {
+            raft.leader_lost_ms.store(self.now_ms(), Ordering::Release);
+        } else {
+            raft.leader_lost_ms.store(0, Ordering::Release);
+            raft.leader_elected_ms
+                .store(self.now_ms(), Ordering::Release);
+            raft.leader_changes.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// The leader's ID, or 0 if there is none.
+    pub fn leader(&self) -> u64 {
+        self.raft.leader.load(Ordering::Acquire)
+    }
+
+    /// Whether this member is the leader.
+    pub fn is_leader(&self) -> bool {
+        self.raft.role.load(Ordering::Acquire) == Role::Leader as u8
+    }
+
+    /// Records a raft tick.
+    pub fn set_ticked(&self) {
+        self.raft.ticked_ms.store(self.now_ms(), Ordering::Release);
+    }
+
+    /// Whether raft has ticked recently. Ticks stop while the process is paused or WAL writes hang.
+    pub fn is_active(&self) -> bool {
+        let ticked = Duration::from_millis(self.raft.ticked_ms.load(Ordering::Acquire));
+        self.now().saturating_sub(ticked) <= ACTIVE_TICKS * self.settings.tick
+    }
+
+    /// How long there has been no leader.
+    pub fn leaderless_for(&self) -> Option<Duration> {
+        let lost = self.raft.leader_lost_ms.load(Ordering::Acquire);
+        let since = |lost| Duration::from_millis(self.now_ms().saturating_sub(lost));
+        (lost != 0).then(|| since(lost))
+    }
+
+    /// The error for a request that started at `began` and timed out.
+    pub fn timeout_since(&self, began: Duration) -> Error {
+        let elected = Duration::from_millis(self.raft.leader_elected_ms.load(Ordering::Acquire));
+        let lost = elected.saturating_sub(2 * self.settings.election);
+        if began > lost && began < elected {
+            return Error::TimeoutDueToLeaderFail;
+        }
+        if self.leader() != 0 && !peers::was_connected_since(self, self.instant_of(began)) {
+            Error::TimeoutDueToConnectionLost
+        } else {
+            Error::Timeout
+        }
+    }
+}
+
+/// A waiter for the reply of a request. Dropping it, after a timeout or a disconnect, unregisters it.
+pub(crate) struct ReplyWaiter<'a> {
+    shared: &'a Shared,
+    id: u64,
+    /// `None` once the reply has arrived.
+    reply: Option<oneshot::Receiver<Result<Reply, Error>>>,
+    /// Whether dropping it early counts as a failed proposal.
+    counted: bool,
+}
+
+impl ReplyWaiter<'_> {
+    /// Counts a failed proposal if the waiter is dropped early. etcd does that for requests, but not for membership
+    /// changes.
+    pub fn count_failure_on_drop(mut self) -> Self {
+        self.counted = true;
+        self
+    }
+
+    /// Waits for the reply.
+    ///
+    /// # Errors
+    /// The request failed. [`Error::Stopped`] if this member stops.
+    pub async fn wait_for_reply(mut self) -> Result<Reply, Error> {
+        let Some(reply) = &mut self.reply else {
+            return Err(Error::Stopped);
+        };
+        let reply = reply.await;
+        self.reply = None;
+        reply.map_err(|_| Error::Stopped)?
+    }
+}
+
+impl Drop for ReplyWaiter<'_> {
+    fn drop(&mut self) {
+        if self.reply.is_some() {
+            self.shared.waiters.lock().remove(&self.id);
+            let failed = &self.shared.counters.failed_proposals;
+            failed.fetch_add(u64::from(self.counted), Ordering::Relaxed);
+        }
+    }
+}

@@ -1,0 +1,366 @@
+//! Converts between a state and etcd's database file.
+
+use std::{
+    fs::File,
+    io::{self, Write},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use anyhow::{Context, ensure};
+use bolt::{Database, Plan};
+use engine::RocksEngine;
+use mvcc::{Read, Store};
+use process::files;
+use snapshot::{State, has_intact_sum};
+use state::{Applied, BucketRow, BucketSource, Members, Version};
+
+use crate::{engine_files, failure::Damaged};
+
+/// Computes the page layout of a state from the lengths of its rows.
+///
+/// # Errors
+/// The engine fails.
+pub fn plan<S: Read>(rows: &S) -> io::Result<Plan> {
+    snapshot::plan(&State(rows))
+}
+
+/// Writes the state in the planned layout.
+///
+/// # Errors
+/// The engine or the sink fails.
+pub fn write<S: Read>(rows: &S, plan: Plan, sink: impl Write) -> io::Result<()> {
+    snapshot::write(&State(rows), plan, sink)
+}
+
+/// The folder and the options of a member's engines.
+#[derive(Clone, Debug)]
+pub struct Engines {
+    folder: PathBuf,
+    options: engine::Options,
+}
+
+impl Engines {
+    /// The engines in `folder`.
+    pub fn new(folder: PathBuf) -> Self {
+        Self {
+            folder,
+            options: engine::Options {
+                max_open_files: files::for_engine(),
+                ..engine::Options::default()
+            },
+        }
+    }
+
+    /// Sets the size of the block cache.
+    pub fn with_cache(mut self, bytes: usize) -> Self {
+        self.options.cache_bytes = bytes;
+        self
+    }
+
+    /// Whether an engine exists.
+    pub fn exists(&self) -> bool {
+        engine::exists(&self.folder)
+    }
+
+    /// Opens the current engine, or creates an empty one.
+    ///
+    /// # Errors
+    /// The engine cannot be opened.
+    pub fn open(&self) -> anyhow::Result<RocksEngine> {
+        RocksEngine::open(&self.folder, &self.options).context("could not open the engine")
+    }
+
+    /// Builds an engine from an external state and makes it current. A crash before the end leaves the previous engine
+    /// current. Open readers keep using the previous one.
+    ///
+    /// # Errors
+    /// The database is not etcd's, or the disk fails.
+    pub fn import(&self, source: &Source) -> anyhow::Result<RocksEngine> {
+        let engine = self.draft(source.applied.index, source)?;
+        engine.make_current()?;
+        Ok(engine)
+    }
+
+    /// Deletes the current engine, and builds one that the caller brings to entry `index` and then makes current. It is
+    /// empty without a source.
+    ///
+    /// # Errors
+    /// See [`Engines::import`].
+    pub fn draft_alone(&self, index: u64, source: Option<&Source>) -> anyhow::Result<RocksEngine> {
+        engine::clear(&self.folder).context("could not delete the old engine")?;
+        match source {
+            Some(source) => self.draft(index, source),
+            None => Ok(RocksEngine::build(&self.folder, index, &self.options)?),
+        }
+    }
+
+    fn draft(&self, index: u64, source: &Source) -> anyhow::Result<RocksEngine> {
+        let options = &self.options;
+        Ok(match &source.content {
+            Content::Database(database) => {
+                let engine = RocksEngine::build(&self.folder, index, options)?;
+                state::import(&engine, &Tables(database))
+                    .with_context(|| format!("could not take over {}", source.path.display()))?;
+                engine
+            }
+            Content::Files => {
+                let engine = RocksEngine::adopt(&self.folder, index, &source.path, options)?;
+                without_free_space(engine)?
+            }
+        })
+    }
+
+    /// Deletes the current engine to free its space, then imports. The current engine must be closed, and of no use to
+    /// any later start.
+    ///
+    /// # Errors
+    /// See [`Engines::import`].
+    pub fn import_alone(&self, source: &Source) -> anyhow::Result<RocksEngine> {
+        engine::clear(&self.folder).context("could not delete the old engine")?;
+        self.import(source)
+    }
+
+    /// Disk usage of engines that are not current: one being built, or a replaced one that is still read.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn spare_bytes(&self) -> io::Result<u64> {
+        engine::spare_bytes(&self.folder).map_err(io::Error::other)
+    }
+}
+
+/// Resets the free space in `dbSize`, as an import does. It is the only value in an engine that depends on the member.
+fn without_free_space(engine: RocksEngine) -> anyhow::Result<RocksEngine> {
+    let engine = Arc::new(engine);
+    Store::open(Arc::clone(&engine))?.record_defragmentation()?;
+    Arc::into_inner(engine).context("the new engine is in use already")
+}
+
+/// An external state from which an engine can be built.
+pub struct Source {
+    content: Content,
+    path: PathBuf,
+    applied: Applied,
+}
+
+enum Content {
+    /// A database in etcd's format.
+    Database(Database<File>),
+    /// A folder with the files of another engine.
+    Files,
+}
+
+impl Source {
+    /// Opens and verifies a database (see [`verify`]) or a folder with engine files.
+    ///
+    /// # Errors
+    /// The data is damaged, or the file is not etcd's.
+    pub fn open(path: &Path) -> anyhow::Result<Self> {
+        let (content, applied) = if path.is_dir() {
+            let applied = engine_files::verify(path).with_context(|| damage_error(path))?;
+            (Content::Files, applied)
+        } else {
+            let database = open(path)?;
+            verify(&database, path)?;
+            let applied = applied_in(&database)?;
+            (Content::Database(database), applied)
+        };
+        Ok(Self {
+            content,
+            path: path.to_owned(),
+            applied,
+        })
+    }
+
+    /// Checks that the state ends with entry `index`, as its sender or manifest claims.
+    ///
+    /// # Errors
+    /// It ends with another entry.
+    pub fn check_index(&self, index: u64) -> anyhow::Result<()> {
+        ends_at(self.applied, index).with_context(|| self.path.display().to_string())
+    }
+}
+
+/// Checks that the database received in `file` can replace the state: its pages are consistent, and it ends with entry
+/// `index`. Its checksum was computed here, so it proves nothing about the sender. Memory use is two bits for each
+/// page, plus the largest page.
+///
+/// # Errors
+/// The database fails either check.
+pub fn check_sent(file: &Path, index: u64) -> anyhow::Result<()> {
+    let database = open(file)?;
+    database.check()?;
+    ends_at(applied_in(&database)?, index)
+}
+
+fn ends_at(applied: Applied, index: u64) -> anyhow::Result<()> {
+    let found = applied.index;
+    ensure!(
+        found == index,
+        "the database ends with entry {found}, but should end with {index}"
+    );
+    Ok(())
+}
+
+/// etcd's database as a source of rows.
+struct Tables<'a>(&'a Database<File>);
+
+impl BucketSource for Tables<'_> {
+    type Error = bolt::Error;
+
+    fn buckets(&self) -> Result<Vec<Vec<u8>>, bolt::Error> {
+        self.0.buckets()
+    }
+
+    fn rows(
+        &self,
+        bucket: &[u8],
+    ) -> Result<impl Iterator<Item = BucketRow<bolt::Error>>, bolt::Error> {
+        self.0.rows(bucket)
+    }
+}
+
+/// What an etcd's `member/snap/db` holds.
+pub enum EtcdDatabase {
+    /// A state.
+    State(Applied),
+    /// No state: the etcd ended before it applied an entry. The text says how this was recognized.
+    Nothing(&'static str),
+    /// The file is damaged, with the reason.
+    Damaged(anyhow::Error),
+}
+
+/// Reads the applied index of etcd's database `file`, and no other rows.
+///
+/// # Errors
+/// Another process has the file open, or the disk fails.
+pub fn inspect_etcd(file: &Path) -> anyhow::Result<EtcdDatabase> {
+    let opened = lock(file)?;
+    if opened.metadata()?.len() == 0 {
+        return Ok(EtcdDatabase::Nothing("it is empty"));
+    }
+    let inspect = || -> anyhow::Result<EtcdDatabase> {
+        let database = Database::open(opened)?;
+        let applied = meta_of(&database)?;
+        if let Some(applied) = applied.filter(|applied| applied.index > 0) {
+            return Ok(EtcdDatabase::State(applied));
+        }
+        match database.rows(b"key")?.next().transpose()? {
+            None => Ok(EtcdDatabase::Nothing("no entry was applied to it")),
+            Some(_) => applied_in(&database).map(EtcdDatabase::State),
+        }
+    };
+    inspect().or_else(|error| {
+        let cause = error
+            .chain()
+            .find_map(|cause| cause.downcast_ref::<io::Error>());
+        // A truncated file is damaged. Any other I/O error is the disk's.
+        if cause.is_none_or(|cause| cause.kind() == io::ErrorKind::UnexpectedEof) {
+            Ok(EtcdDatabase::Damaged(error))
+        } else {
+            Err(error).with_context(|| read_error(file))
+        }
+    })
+}
+
+/// The members and the cluster version in etcd's database `file`.
+///
+/// # Errors
+/// The file is damaged or unreadable.
+pub fn cluster_of(file: &Path) -> anyhow::Result<(Members, Option<Version>)> {
+    let database = open(file)?;
+    let rows = |bucket: &[u8]| -> Result<Vec<_>, bolt::Error> { database.rows(bucket)?.collect() };
+    let read = || -> anyhow::Result<_> {
+        let members = Members::load(rows(b"members")?.into_iter(), std::iter::empty());
+        let version = state::cluster_version_of(&rows(b"cluster")?);
+        Ok((members.map_err(anyhow::Error::msg)?, version))
+    };
+    read().with_context(|| damage_error(file))
+}
+
+/// Statistics about an intact database.
+pub struct DatabaseSummary {
+    /// The applied index.
+    pub applied: u64,
+    /// The number of buckets.
+    pub buckets: usize,
+    /// The number of rows in all buckets.
+    pub rows: u64,
+    /// Whether it has a checksum. Otherwise only the consistency of its pages was checked.
+    pub summed: bool,
+}
+
+/// Reads all of etcd's database `file`, and changes nothing.
+///
+/// # Errors
+/// The file is damaged or unreadable.
+pub fn check(file: &Path) -> anyhow::Result<DatabaseSummary> {
+    let database = open(file)?;
+    let summed = verify(&database, file)?;
+    let buckets = database.buckets()?;
+    let mut rows = 0;
+    for bucket in &buckets {
+        for row in database.rows(bucket)? {
+            row?;
+            rows += 1;
+        }
+    }
+    Ok(DatabaseSummary {
+        applied: applied_in(&database)?.index,
+        buckets: buckets.len(),
+        rows,
+        summed,
+    })
+}
+
+/// Verifies a database, and returns whether it has a checksum. etcd's snapshots have a SHA-256 after the last page.
+/// Without one only the pages are checked, so a changed value is not detected.
+///
+/// # Errors
+/// The file is damaged. The error says what to do.
+pub fn verify(database: &Database<File>, path: &Path) -> anyhow::Result<bool> {
+    let summed = File::open(path).and_then(|file| has_intact_sum(&file));
+    let summed = summed.with_context(|| damage_error(path))?;
+    if !summed {
+        database.check().with_context(|| damage_error(path))?;
+    }
+    Ok(summed)
+}
+
+fn damage_error(path: &Path) -> Damaged {
+    Damaged(format!(
+        "{} is damaged. Check the disk; put the file back from a copy, or remove this member \
+         from the cluster, delete its data directory and add it again",
+        path.display()
+    ))
+}
+
+fn applied_in(database: &Database<File>) -> anyhow::Result<Applied> {
+    meta_of(database)?.context("it has no applied index; is it an etcd database?")
+}
+
+fn meta_of(database: &Database<File>) -> anyhow::Result<Option<Applied>> {
+    let meta: Result<Vec<_>, _> = database.rows(b"meta")?.collect();
+    Ok(state::applied_of(&meta?))
+}
+
+fn open(path: &Path) -> anyhow::Result<Database<File>> {
+    Database::open(lock(path)?).with_context(|| read_error(path))
+}
+
+/// Opens a database for reading and locks it. A running etcd holds an exclusive lock, so a shared one detects it. NFS
+/// refuses an exclusive lock on a file that is open for reading (EBADF).
+fn lock(path: &Path) -> anyhow::Result<File> {
+    let open = || -> anyhow::Result<File> {
+        let file = File::open(path)?;
+        file.try_lock_shared()
+            .context("another process has it open; end that etcd first")?;
+        Ok(file)
+    };
+    open().with_context(|| read_error(path))
+}
+
+fn read_error(path: &Path) -> String {
+    format!("could not read etcd's database {}", path.display())
+}

@@ -1,0 +1,282 @@
+//! Sends and receives a snapshot as engine files, between two Cairn members.
+//!
+//! The receiver stores the files in a folder next to the databases from etcd members, with a list of checksums. The
+//! files may wait there for some time, and RocksDB verifies a block only when it reads it.
+
+use std::{
+    fs::{self, File},
+    io::{self, ErrorKind, Read, Write},
+    path::Path,
+    sync::Arc,
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context, ensure};
+use engine::{Checkpoint, RocksEngine};
+use peer::ListedFile;
+use state::{Applied, Machine, Published};
+
+use crate::{ReceivedFile, SaveError, SavedSnapshot};
+
+/// The list of checksums, in the format of the list that comes before the files.
+const SUMS: &str = "CAIRN_SUMS";
+/// Cache of an engine whose rows are read once.
+const CACHE_BYTES: usize = 8 << 20;
+/// Options for a state machine that applies no entries.
+const READ_ONLY: state::Options = state::Options {
+    member_id: 0,
+    quota_bytes: -1,
+    max_learners: usize::MAX,
+    min_lease_ttl: 1,
+};
+/// Maximum time that the sender waits after one chunk.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+/// Opens a folder with an engine's files. Nothing in it is changed.
+fn open(folder: &Path) -> anyhow::Result<RocksEngine> {
+    let options = engine::Options {
+        cache_bytes: CACHE_BYTES,
+        ..engine::Options::default()
+    };
+    Ok(RocksEngine::open_files(folder, &options)?)
+}
+
+/// The state in a checkpoint. It may be newer than the state that the checkpoint was requested for.
+///
+/// # Errors
+/// The engine fails.
+pub fn read_checkpoint(
+    checkpoint: &Checkpoint,
+) -> anyhow::Result<Arc<Published<engine::RocksSnapshot>>> {
+    let engine = Arc::new(open(checkpoint.folder())?);
+    Ok(Machine::open(engine, READ_ONLY)?.published())
+}
+
+/// Writes the files of a checkpoint in the format of [`peer::read_list`].
+///
+/// After each read it pauses as long as the read took. That leaves half of the disk's time for this member's requests.
+///
+/// # Errors
+/// The disk or the sink fails.
+pub fn send(checkpoint: &Checkpoint, mut sink: impl Write) -> io::Result<()> {
+    let files = checkpoint.files()?.into_iter();
+    let files: Vec<_> = files
+        .map(|(name, bytes)| ListedFile { name, bytes })
+        .collect();
+    peer::write_list(&files, &mut sink)?;
+    for file in &files {
+        let mut source = File::open(checkpoint.folder().join(&file.name))?;
+        peer::write_content(&mut source, file.bytes, &mut sink, |took| {
+            thread::sleep(took.min(MAX_PAUSE));
+        })?;
+    }
+    sink.flush()
+}
+
+/// Writes the files from `source` to the new `folder`, and syncs them. Calls `check_space` periodically with the number
+/// of remaining bytes.
+///
+/// # Errors
+/// The stream is not exactly the complete files of one engine.
+pub fn receive(
+    source: &mut impl Read,
+    folder: &Path,
+    check_space: impl Fn(u64) -> anyhow::Result<()>,
+) -> Result<SavedSnapshot, SaveError> {
+    /// Bytes received between two checks of the free space.
+    const SPACE_CHECK_BYTES: u64 = 16 << 20;
+    let files = peer::read_list(source)?;
+    let unknown = files.iter().find(|file| !engine::is_file_name(&file.name));
+    if let Some(unknown) = unknown {
+        return Err(anyhow::anyhow!("{} is no file of an engine", unknown.name).into());
+    }
+    let bytes = files.iter().map(|file| file.bytes).sum();
+    let (mut left, mut checked_at, mut sync) = (bytes, u64::MAX, Duration::ZERO);
+    let mut sums = Vec::new();
+    for file in &files {
+        let mut target = ReceivedFile::new(File::create_new(folder.join(&file.name))?);
+        let sum = peer::read_content(source, file.bytes, |chunk| {
+            if checked_at - left >= SPACE_CHECK_BYTES {
+                checked_at = left;
+                check_space(left)?;
+            }
+            left -= chunk.len() as u64;
+            target.append(chunk)
+        })?;
+        sync += target.finish()?;
+        sums.push((file, sum));
+    }
+    ensure_end(source)?;
+    let mut text = String::new();
+    for (file, sum) in sums {
+        text += &format!("{sum:08x} {} {}\n", file.bytes, file.name);
+    }
+    failpoint::SNAP_BEFORE_BODY_SYNC.hit();
+    let mut list = File::create_new(folder.join(SUMS))?;
+    list.write_all(text.as_bytes())?;
+    list.sync_all().map_err(SaveError::of_sync)?;
+    engine::complete_checkpoint(folder).map_err(|error| match error.kind() {
+        ErrorKind::InvalidData => error.into(),
+        _ => SaveError::of_sync(error),
+    })?;
+    Ok(SavedSnapshot { bytes, sync })
+}
+
+/// Refuses data after the announced files. A truncated body fails in the read itself.
+fn ensure_end(source: &mut impl Read) -> io::Result<()> {
+    match source.read(&mut [0])? {
+        0 => Ok(()),
+        _ => Err(io::Error::new(
+            ErrorKind::InvalidData,
+            "more than its files were received",
+        )),
+    }
+}
+
+/// Statistics about intact engine files.
+pub struct FilesSummary {
+    /// The last applied entry.
+    pub applied: Applied,
+    /// The number of rows.
+    pub rows: u64,
+}
+
+/// Reads every row of the files in `folder`, so that RocksDB verifies its checksums. The sender's disk may have damaged
+/// them before they were sent.
+///
+/// # Errors
+/// The files are damaged, or hold no state.
+pub fn check(folder: &Path) -> anyhow::Result<FilesSummary> {
+    let engine = open(folder)?;
+    let rows = engine.verify()?;
+    let state = state::persisted(&engine)?.context("the engine's files hold no state")?;
+    Ok(FilesSummary {
+        applied: state.applied,
+        rows,
+    })
+}
+
+/// Compares the files in `folder` with the checksums that they arrived with. Returns their last applied entry.
+///
+/// # Errors
+/// A file is missing or differs.
+pub fn verify(folder: &Path) -> anyhow::Result<Applied> {
+    let sums = fs::read_to_string(folder.join(SUMS)).context("could not read its checksums")?;
+    ensure!(!sums.is_empty(), "its list of checksums is empty");
+    for line in sums.lines() {
+        let mut parts = line.splitn(3, ' ');
+        let mut part = || parts.next().context("its list of checksums is damaged");
+        let (sum, bytes, name) = (part()?, part()?, part()?);
+        ensure!(
+            engine::is_file_name(name),
+            "its list of checksums names {name:?}"
+        );
+        let file = folder.join(name);
+        ensure!(file.exists(), "{name} is missing");
+        let found = sum_of(&file).with_context(|| name.to_owned())?;
+        ensure!(
+            (sum, bytes) == (&format!("{:08x}", found.0), &found.1.to_string()),
+            "{name} differs from its checksum"
+        );
+    }
+    let state = state::persisted(&open(folder)?)?;
+    Ok(state.context("the engine's files hold no state")?.applied)
+}
+
+/// Checksum and length of a file.
+fn sum_of(path: &Path) -> io::Result<(u32, u64)> {
+    let mut file = File::open(path)?;
+    let mut chunk = vec![0; 1 << 20];
+    let (mut sum, mut bytes) = (0, 0);
+    loop {
+        match file.read(&mut chunk)? {
+            0 => return Ok((sum, bytes)),
+            n => {
+                sum = crc32c::crc32c_append(sum, &chunk[..n]);
+                bytes += n as u64;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use proto::raftpb::Entry;
+
+    use super::*;
+
+    /// The files of an engine with one entry, as they are sent.
+    fn sent(root: &Path) -> Vec<u8> {
+        let engine = RocksEngine::open(&root.join("engine"), &engine::Options::default());
+        let engine = Arc::new(engine.unwrap());
+        let mut machine = Machine::open(Arc::clone(&engine), READ_ONLY).unwrap();
+        let entry = Entry {
+            index: Some(1),
+            term: Some(1),
+            ..Entry::default()
+        };
+        machine.apply(&[entry], Duration::ZERO, &|_| false).unwrap();
+        let checkpoint = engine.checkpoint().unwrap();
+        assert_eq!(read_checkpoint(&checkpoint).unwrap().applied.index, 1);
+        let mut sent = Vec::new();
+        send(&checkpoint, &mut sent).unwrap();
+        sent
+    }
+
+    fn received(root: &Path, mut sent: &[u8], free: u64) -> Result<SavedSnapshot, SaveError> {
+        let folder = root.join("received");
+        let _ = fs::remove_dir_all(&folder);
+        fs::create_dir(&folder).unwrap();
+        receive(&mut sent, &folder, |left| {
+            ensure!(left <= free, "no room for {left} bytes");
+            Ok(())
+        })
+    }
+
+    #[test]
+    fn the_files_of_an_engine_are_received_whole_or_refused() {
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path();
+        let sent = sent(root);
+        let mut damaged = sent.clone();
+        *damaged.last_mut().unwrap() ^= 1;
+        let mut foreign = Vec::new();
+        let name = "CURRENT".to_owned();
+        peer::write_list(&[ListedFile { name, bytes: 0 }], &mut foreign).unwrap();
+        for (sent, free, expected) in [
+            (&sent[..sent.len() - 1], u64::MAX, "fill whole buffer"),
+            (&[&sent[..], b"x"].concat(), u64::MAX, "more than its files"),
+            (&damaged, u64::MAX, "differs from its checksum"),
+            (&foreign, u64::MAX, "is no file of an engine"),
+            (&sent, 10, "no room for"),
+        ] {
+            let error = received(root, sent, free).err().unwrap().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+        received(root, &sent, u64::MAX).unwrap();
+        let folder = root.join("received");
+        assert_eq!(check(&folder).unwrap().applied.index, 1);
+        assert_eq!(verify(&folder).unwrap().index, 1);
+    }
+
+    #[test]
+    fn received_files_that_changed_on_the_disk_are_not_used() {
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path();
+        received(root, &sent(root), u64::MAX).unwrap();
+        let folder = root.join("received");
+        for entry in fs::read_dir(&folder).unwrap() {
+            let path = entry.unwrap().path();
+            let whole = fs::read(&path).unwrap();
+            let mut changed = whole.clone();
+            changed[whole.len() / 2] ^= 1;
+            fs::write(&path, changed).unwrap();
+            assert!(verify(&folder).is_err(), "{}", path.display());
+            fs::write(&path, whole).unwrap();
+        }
+        verify(&folder).unwrap();
+    }
+}

@@ -1,0 +1,176 @@
+//! Classifies why a member cannot start or continue. The fault decides what happens next: damaged data is reported to
+//! the operator, a full disk to the administrator.
+
+use std::{error::Error, io};
+
+use engine::OpenError;
+use mvcc::{EngineError, Fault};
+use process::format_error;
+use state::CopyError;
+
+/// Why a member exits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// The message for users.
+    pub why: String,
+    /// What is at fault.
+    pub fault: Fault,
+}
+
+impl Failure {
+    /// Converts an error whose own message is complete.
+    pub fn of(error: &(dyn Error + 'static)) -> Self {
+        Self {
+            why: error.to_string(),
+            fault: first_fault(anyhow::Chain::new(error)),
+        }
+    }
+}
+
+impl From<&anyhow::Error> for Failure {
+    /// Includes all context that was added to the error.
+    fn from(error: &anyhow::Error) -> Self {
+        let fault = if error.is::<Damaged>() {
+            Fault::Data
+        } else {
+            first_fault(error.chain())
+        };
+        Self {
+            why: format_error(error),
+            fault,
+        }
+    }
+}
+
+/// Says which data of a member is damaged or missing, and what to do.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Damaged(pub String);
+
+fn first_fault<'a>(errors: impl Iterator<Item = &'a (dyn Error + 'static)>) -> Fault {
+    let mut faults = errors.map(fault_of);
+    let first = faults.find(|fault| *fault != Fault::Other);
+    first.unwrap_or(Fault::Other)
+}
+
+/// Classifies one error, without its causes. Two cases do not count as damaged data. If members differ, it is unknown
+/// which one is wrong. An intact but invalid row is more likely a bug than a disk fault, and then the other members
+/// have it too.
+fn fault_of(error: &(dyn Error + 'static)) -> Fault {
+    if let Some(error) = error.downcast_ref::<io::Error>() {
+        return match error.get_ref() {
+            // An error chain skips the error inside an `io::Error`, and continues with its source.
+            Some(held) => fault_of(held),
+            None => engine::fault_of(error),
+        };
+    }
+    let log = error.downcast_ref::<wal::Error>();
+    let raft = error.downcast_ref::<consensus::Error>();
+    let is_damage = error.is::<Damaged>()
+        || log.is_some_and(wal::Error::is_damage)
+        || matches!(raft, Some(consensus::Error::LogLost { .. }));
+    match (error.downcast_ref::<OpenError>(), of_engine(error)) {
+        _ if is_damage => Fault::Data,
+        (Some(OpenError::Damaged { .. }), _) => Fault::Data,
+        (Some(OpenError::Io { cause, .. }), _) => fault_of(cause),
+        (_, Some(error)) => error.fault,
+        _ => Fault::Other,
+    }
+}
+
+/// The engine error inside this error, if any.
+fn of_engine<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a EngineError> {
+    let of_store = |error: &'a mvcc::Error| match error {
+        mvcc::Error::Engine(error) => Some(error),
+        _ => None,
+    };
+    if let Some(OpenError::Engine(error)) = error.downcast_ref() {
+        return Some(error);
+    }
+    if let Some(state::Fatal::Engine(error)) = error.downcast_ref() {
+        return Some(error);
+    }
+    if let Some(CopyError::<bolt::Error>::Store(error)) = error.downcast_ref() {
+        return of_store(error);
+    }
+    let store = error.downcast_ref().and_then(of_store);
+    store.or_else(|| error.downcast_ref())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use rustix::io::Errno;
+
+    use super::*;
+
+    fn engine(fault: Fault) -> EngineError {
+        EngineError {
+            fault,
+            ..EngineError::new("read a row", "it is bad")
+        }
+    }
+
+    #[test]
+    fn an_error_says_nothing_twice() {
+        let missing = wal::Error::Io {
+            action: "open",
+            path: PathBuf::from("/log"),
+            source: io::ErrorKind::NotFound.into(),
+        };
+        let error = anyhow::Error::from(missing).context("could not start");
+        assert_eq!(
+            format_error(&error),
+            "could not start: wal: cannot open /log: entity not found"
+        );
+        let error = anyhow::Error::from(OpenError::Engine(engine(Fault::Data)));
+        assert_eq!(
+            format_error(&error.context("could not open the engine")),
+            "could not open the engine: engine: could not read a row: it is bad"
+        );
+    }
+
+    #[test]
+    fn the_fault_is_found_in_any_wrapper() {
+        let copied = CopyError::<bolt::Error>::Store(engine(Fault::Data).into());
+        for error in [
+            anyhow::Error::new(engine(Fault::Data)),
+            mvcc::Error::from(engine(Fault::Data)).into(),
+            state::Fatal::from(engine(Fault::Data)).into(),
+            OpenError::Engine(engine(Fault::Data)).into(),
+            io::Error::other(copied).into(),
+            wal::Error::Gap {
+                path: PathBuf::new(),
+                problem: String::new(),
+            }
+            .into(),
+            Damaged("the log is short".to_owned()).into(),
+            anyhow::anyhow!("a page is bad").context(Damaged("the file is damaged".to_owned())),
+        ] {
+            assert_eq!(Failure::from(&error).fault, Fault::Data, "{error:#}");
+            let error = error.context("could not start");
+            assert_eq!(Failure::from(&error).fault, Fault::Data, "{error:#}");
+        }
+        let other = state::Fatal::Store("a row makes no sense".to_owned());
+        assert_eq!(Failure::of(&other).fault, Fault::Other);
+    }
+
+    #[test]
+    fn a_full_disk_is_distinguished_from_other_faults() {
+        for (refused, expected) in [
+            (Errno::NOSPC, Fault::FullDisk),
+            (Errno::IO, Fault::FailedDisk),
+            (Errno::ACCESS, Fault::Other),
+        ] {
+            let error = anyhow::Error::new(io::Error::from(refused)).context("could not write x");
+            assert_eq!(Failure::from(&error).fault, expected);
+        }
+        let of_log = wal::Error::Io {
+            action: "write",
+            path: PathBuf::new(),
+            source: Errno::NOSPC.into(),
+        };
+        assert_eq!(Failure::of(&of_log).fault, Fault::FullDisk);
+    }
+}

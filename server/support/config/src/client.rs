@@ -1,0 +1,366 @@
+//! The connection flags of sub-commands: those of etcdctl, with its environment variables.
+
+use std::{path::PathBuf, time::Duration};
+
+use crate::{
+    Environment, Error, KeyPair, clap_parser,
+    pflags::{
+        FlagSpec, Matches, ValueType, bool_flag, duration_flag, flag, int_flag, text_flag,
+        to_global_args,
+    },
+    values,
+};
+
+/// The prefix of the environment variables.
+const VARIABLE_PREFIX: &str = "ETCDCTL_";
+
+/// How a command connects to the members of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Client {
+    /// Members, as `host:port`, with a scheme or without.
+    pub endpoints: Vec<String>,
+    /// Whether endpoints without a scheme use TLS.
+    pub secure: bool,
+    /// The client certificate.
+    pub certificate: Option<KeyPair>,
+    /// The CA bundle that verifies the members' certificates.
+    pub ca: Option<PathBuf>,
+    /// Whether any certificate is trusted.
+    pub insecure_skip_verify: bool,
+    /// How the client authenticates, apart from its certificate.
+    pub credentials: Option<Credentials>,
+    /// The timeout for connecting.
+    pub dial_timeout: Duration,
+    /// The timeout for a short call.
+    pub command_timeout: Duration,
+    /// The interval between pings.
+    pub keepalive_time: Duration,
+    /// How long a member may take to answer a ping; 0 for the default.
+    pub keepalive_timeout: Duration,
+}
+
+/// How a client authenticates.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Credentials {
+    /// It logs in, and again when its token has expired.
+    Password {
+        /// The user.
+        name: String,
+        /// The user's password.
+        password: String,
+    },
+    /// It sends this token, which is printable ASCII.
+    Token(String),
+}
+
+/// Keeps passwords and tokens out of logs.
+impl std::fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Password { name, .. } => write!(f, "Password of {name:?}"),
+            Self::Token(_) => f.write_str("Token"),
+        }
+    }
+}
+
+/// etcdctl's global flags, for every command that connects to members. Each command has its own `--write-out`.
+pub(crate) const CLIENT_FLAGS: &[FlagSpec] = &[
+    text_flag(
+        "auth-jwt-token",
+        "token used for authentication instead of --user and --password",
+    ),
+    text_flag(
+        "cacert",
+        "verify certificates of TLS-enabled secure servers using this CA bundle",
+    ),
+    text_flag(
+        "cert",
+        "identify secure client using this TLS certificate file",
+    ),
+    duration_flag(
+        "command-timeout",
+        "timeout for short running command (excluding dial timeout)",
+    )
+    .with_default("5s"),
+    bool_flag("debug", NO_EFFECT),
+    duration_flag("dial-timeout", "dial timeout for client connections").with_default("2s"),
+    text_flag(
+        "discovery-srv",
+        "SRV records are not looked up: give --endpoints",
+    )
+    .with_shorthand('d'),
+    text_flag("discovery-srv-name", NO_EFFECT),
+    flag("endpoints", ValueType::List, "gRPC endpoints").with_default("127.0.0.1:2379"),
+    bool_flag(
+        "hex",
+        "get, put, del and watch print keys and values in hexadecimal",
+    ),
+    bool_flag("insecure-discovery", NO_EFFECT).with_default("true"),
+    bool_flag(
+        "insecure-skip-tls-verify",
+        "skip server certificate verification (CAUTION: this option should be enabled only for testing purposes)",
+    ),
+    bool_flag(
+        "insecure-transport",
+        "if false, use TLS for endpoints without a scheme, also without --cacert or --cert",
+    )
+    .with_default("true"),
+    duration_flag(
+        "keepalive-time",
+        "keepalive time for client connections; at least 10s",
+    )
+    .with_default("10s"),
+    duration_flag(
+        "keepalive-timeout",
+        "keepalive timeout for client connections",
+    )
+    .with_default("10s"),
+    text_flag("key", "identify secure client using this TLS key file"),
+    int_flag("max-recv-bytes", NO_EFFECT),
+    int_flag("max-request-bytes", NO_EFFECT),
+    text_flag(
+        "password",
+        "password for authentication; with it, all of --user is the name",
+    ),
+    text_flag("user", "username[:password] for authentication"),
+];
+
+/// The help text of a flag that only etcd's tools need.
+pub(crate) const NO_EFFECT: &str = "accepted for compatibility; no effect in Cairn";
+
+/// The [`CLIENT_FLAGS`], for a command that clap parses.
+pub(crate) fn clap_args() -> impl Iterator<Item = clap::Arg> {
+    to_global_args(CLIENT_FLAGS)
+}
+
+/// The flags of a command, with etcdctl's environment variables as the fallback.
+pub(crate) struct ClientSettings<'a> {
+    pub matches: &'a Matches,
+    pub env: &'a Environment,
+}
+
+impl ClientSettings<'_> {
+    /// The variable of a flag that the command line does not set.
+    fn variable(&self, name: &str) -> Option<&String> {
+        let variable = format!("{VARIABLE_PREFIX}{}", name.to_uppercase().replace('-', "_"));
+        self.env
+            .get(&variable)
+            .filter(|_| !self.matches.is_set(name))
+    }
+
+    /// Whether the flag or its variable is set. As in etcdctl, an empty variable is not.
+    pub fn is_set(&self, name: &str) -> bool {
+        self.matches.is_set(name) || self.variable(name).is_some_and(|value| !value.is_empty())
+    }
+
+    pub fn text(&self, name: &str) -> String {
+        let variable = self.variable(name).filter(|value| !value.is_empty());
+        variable.map_or_else(|| self.matches.text(name), String::clone)
+    }
+
+    fn path(&self, name: &str) -> Option<PathBuf> {
+        values::non_empty_path(self.text(name))
+    }
+
+    pub fn boolean(&self, name: &str) -> Result<bool, String> {
+        values::parse_bool(&self.text(name))
+            .ok_or_else(|| format!("--{name} must be true or false"))
+    }
+
+    fn duration(&self, name: &str) -> Result<Duration, String> {
+        values::parse_duration(&self.text(name))
+            .ok_or_else(|| format!("--{name} must be a duration such as 5s"))
+    }
+
+    fn timeout(&self, name: &str) -> Result<Duration, String> {
+        match self.duration(name)? {
+            Duration::ZERO => Err(format!("--{name} must be a duration such as 5s")),
+            timeout => Ok(timeout),
+        }
+    }
+
+    fn endpoints(&self) -> Result<Vec<String>, String> {
+        // The default endpoint could be a member of another cluster.
+        if !self.text("discovery-srv").is_empty() && !self.is_set("endpoints") {
+            return Err(
+                "--discovery-srv is not supported: give the members in --endpoints".to_owned(),
+            );
+        }
+        let given = match self.variable("endpoints") {
+            Some(endpoints) => endpoints.split(',').map(str::to_owned).collect(),
+            None => self.matches.list("endpoints"),
+        };
+        let endpoints: Vec<String> = given
+            .iter()
+            .map(|endpoint| endpoint.trim().to_owned())
+            .filter(|endpoint| !endpoint.is_empty())
+            .collect();
+        if endpoints.is_empty() {
+            return Err("--endpoints is empty: give at least one member".to_owned());
+        }
+        Ok(endpoints)
+    }
+
+    fn credentials(&self) -> Result<Option<Credentials>, String> {
+        let token = self.text("auth-jwt-token").trim().to_owned();
+        // As in etcdctl a token wins over a user, but a variable does not win over a flag.
+        let is_overridden = self.matches.is_set("user") && !self.matches.is_set("auth-jwt-token");
+        if !token.is_empty() && !is_overridden {
+            if !token.chars().all(|c| c.is_ascii_graphic()) {
+                return Err(
+                    "--auth-jwt-token must be one token, without spaces or line breaks".to_owned(),
+                );
+            }
+            return Ok(Some(Credentials::Token(token)));
+        }
+
+        let user = self.text("user");
+        let password = self.text("password");
+        let (name, password) = match (user.as_str(), password.as_str()) {
+            ("", "") => return Ok(None),
+            ("", _) => return Err("--password needs --user".to_owned()),
+            (user, "") => user.split_once(':').ok_or(
+                "--user needs a password: give --user NAME:PASSWORD, or set ETCDCTL_PASSWORD",
+            )?,
+            // The name may have colons.
+            (user, password) => (user, password),
+        };
+        Ok(Some(Credentials::Password {
+            name: name.to_owned(),
+            password: password.to_owned(),
+        }))
+    }
+
+    fn client(&self) -> Result<Client, String> {
+        let certificate = match (self.path("cert"), self.path("key")) {
+            (Some(certificate), Some(key)) => Some(KeyPair { certificate, key }),
+            (None, None) => None,
+            _ => return Err("--cert and --key belong together: give both".to_owned()),
+        };
+        let ca = self.path("cacert");
+        let insecure_skip_verify = self.boolean("insecure-skip-tls-verify")?;
+        let has_tls_flags = certificate.is_some() || ca.is_some() || insecure_skip_verify;
+        Ok(Client {
+            endpoints: self.endpoints()?,
+            secure: !self.boolean("insecure-transport")? || has_tls_flags,
+            certificate,
+            ca,
+            insecure_skip_verify,
+            credentials: self.credentials()?,
+            dial_timeout: self.timeout("dial-timeout")?,
+            command_timeout: self.timeout("command-timeout")?,
+            keepalive_time: self.duration("keepalive-time")?,
+            keepalive_timeout: self.duration("keepalive-timeout")?,
+        })
+    }
+}
+
+impl Client {
+    /// Reads the [`CLIENT_FLAGS`], with environment variables as the fallback.
+    pub(crate) fn from_pflags(matches: &Matches, env: &Environment) -> Result<Self, Error> {
+        ClientSettings { matches, env }
+            .client()
+            .map_err(|problem| Error::Command(format!("Error: {problem}")))
+    }
+
+    /// Like [`Client::from_pflags`], for a command with [`clap_args`].
+    pub(crate) fn from_clap(parsed: &clap::ArgMatches, env: &Environment) -> Result<Self, String> {
+        let mut matches = Matches::new(CLIENT_FLAGS);
+        for flag in CLIENT_FLAGS
+            .iter()
+            .filter(|flag| clap_parser::is_set(parsed, flag.name))
+        {
+            for value in parsed.get_raw(flag.name).into_iter().flatten() {
+                matches.set(flag, value.to_string_lossy().into_owned());
+            }
+        }
+        ClientSettings {
+            matches: &matches,
+            env,
+        }
+        .client()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Command;
+
+    /// Parses client flags with clap and with pflags, which must agree. The names in `env` have no prefix.
+    fn client(line: &str, env: &[(&str, &str)]) -> Result<Client, Error> {
+        let parse = |command: &str| {
+            let args = [command]
+                .into_iter()
+                .chain(line.split_whitespace())
+                .map(str::to_owned);
+            let env = env
+                .iter()
+                .map(|(name, value)| (format!("{VARIABLE_PREFIX}{name}"), (*value).to_owned()));
+            crate::parse(args, env, |_| unreachable!("no file")).map(|command| match command {
+                Command::Usage { client, .. } => *client,
+                Command::Keys(keys) => keys.client,
+                other => panic!("{other:?}"),
+            })
+        };
+        let client = parse("usage");
+        assert_eq!(client.clone().ok(), parse("get").ok(), "{line}");
+        client
+    }
+
+    #[test]
+    fn credentials_are_read_as_by_etcdctl() {
+        let user = |name: &str, password: &str| Credentials::Password {
+            name: name.to_owned(),
+            password: password.to_owned(),
+        };
+        let token = Credentials::Token("secret".to_owned());
+        let token_variable = [("AUTH_JWT_TOKEN", "secret\n")];
+        for (line, env, expected) in [
+            ("--user=a:b:secret", &[][..], user("a", "b:secret")),
+            ("--user=a:b --password=secret", &[], user("a:b", "secret")),
+            (
+                "",
+                &[("USER", "a:b"), ("PASSWORD", "secret")],
+                user("a:b", "secret"),
+            ),
+            (
+                "--user=a:b:c --password=",
+                &[("PASSWORD", "x")],
+                user("a", "b:c"),
+            ),
+            ("--auth-jwt-token=secret --user=a", &[], token.clone()),
+            ("", &token_variable, token.clone()),
+            ("--user=a:secret", &token_variable, user("a", "secret")),
+        ] {
+            let client = client(line, env).unwrap();
+            assert!(!format!("{client:?}").contains("secret"));
+            assert_eq!(client.credentials, Some(expected), "{line} {env:?}");
+        }
+    }
+
+    #[test]
+    fn tls_flags_enable_tls() {
+        for (line, secure) in [
+            ("", false),
+            ("--cacert=c", true),
+            ("--insecure-transport=false", true),
+        ] {
+            assert_eq!(client(line, &[]).unwrap().secure, secure, "{line}");
+        }
+    }
+
+    #[test]
+    fn invalid_variables_are_refused() {
+        for (name, value, expected) in [
+            ("DISCOVERY_SRV", "example.test", "--endpoints"),
+            ("ENDPOINTS", "", "--endpoints is empty"),
+            ("INSECURE_TRANSPORT", "no", "true or false"),
+            ("AUTH_JWT_TOKEN", "Bearer a", "one token"),
+        ] {
+            let error = client("", &[(name, value)]).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+        assert!(client("", &[("DIAL_TIMEOUT", "")]).is_ok());
+    }
+}

@@ -1,0 +1,286 @@
+//! Log lines in etcd's formats: JSON with level, ts, caller and msg, or the console format.
+//!
+//! Owns: the format of a line, and the outputs: standard streams, files with rotation, and journald.
+//!
+//! Must never know: what is logged.
+//!
+//! Start reading in `init`.
+
+mod journald;
+mod rotation;
+
+use std::{fmt, fs::OpenOptions, io, path::Path, sync::Mutex};
+
+use anyhow::Context;
+use config::{JOURNAL, Log, LogRotation};
+use jiff::{Timestamp, tz::TimeZone};
+use serde_json::{Map, Value, json};
+use tracing::{
+    Event, Level, Subscriber, error,
+    field::{Field, Visit},
+    info,
+};
+use tracing_subscriber::{
+    Layer,
+    filter::{LevelFilter, Targets},
+    fmt::{FmtContext, FormatEvent, FormatFields, format::Writer, writer::BoxMakeWriter},
+    layer::SubscriberExt,
+    registry::LookupSpan,
+    util::SubscriberInitExt,
+};
+
+use crate::journald::Journal;
+
+pub use crate::rotation::RotatingFile;
+
+/// The flag whose value must not be logged.
+const PASSWORD: &str = "discovery-password";
+/// Replaces the password in the log.
+const HIDDEN: &str = "***";
+
+/// Logs as etcd's sub-commands do: JSON to standard error, at level info, or debug with `details`.
+pub fn init_default(details: bool) -> anyhow::Result<()> {
+    let level = if details {
+        LevelFilter::DEBUG
+    } else {
+        LevelFilter::INFO
+    };
+    // The MCP library logs each request and each mistake of a client, some with their arguments.
+    let filter = Targets::new()
+        .with_default(level)
+        .with_target("rmcp", LevelFilter::ERROR);
+    let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr);
+    tracing_subscriber::registry()
+        .with(layer.event_format(Form::new(true)).with_filter(filter))
+        .try_init()
+        .context("could not set up logging")?;
+    log_panics();
+    Ok(())
+}
+
+/// Sends panic messages to the log. A panic ends only its task or thread, unless that thread is essential.
+fn log_panics() {
+    std::panic::set_hook(Box::new(|panic| error!("{panic}")));
+}
+
+/// Logs the command line, without the password.
+pub fn log_arguments() {
+    let args = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned());
+    let args = without_password(args.collect());
+    info!(settings = %json!({ "args": args }), "Running: ");
+}
+
+fn without_password(mut args: Vec<String>) -> Vec<String> {
+    for at in 0..args.len() {
+        let flag = args[at].trim_start_matches('-');
+        match flag.split_once('=') {
+            Some((name, _)) if name == PASSWORD => args[at] = format!("--{PASSWORD}={HIDDEN}"),
+            None if flag == PASSWORD && at + 1 < args.len() => HIDDEN.clone_into(&mut args[at + 1]),
+            _ => {}
+        }
+    }
+    args
+}
+
+/// Sets up the configured log outputs.
+pub fn init(log: &Log) -> anyhow::Result<()> {
+    let level = match log.level.as_str() {
+        "debug" => LevelFilter::DEBUG,
+        "info" => LevelFilter::INFO,
+        "warn" => LevelFilter::WARN,
+        // etcd's panic and fatal levels are errors here.
+        _ => LevelFilter::ERROR,
+    };
+    let mut layers = Vec::new();
+    for output in &log.outputs {
+        let layer =
+            tracing_subscriber::fmt::layer().with_writer(writer(output, log.rotation.as_ref())?);
+        layers.push(layer.event_format(Form::new(log.json)));
+    }
+    tracing_subscriber::registry()
+        .with(layers.with_filter(level))
+        .init();
+    log_panics();
+    Ok(())
+}
+
+fn writer(output: &str, rotation: Option<&LogRotation>) -> anyhow::Result<BoxMakeWriter> {
+    Ok(match (output, rotation) {
+        ("default" | "stderr", _) => BoxMakeWriter::new(io::stderr),
+        ("stdout", _) => BoxMakeWriter::new(io::stdout),
+        (JOURNAL, _) => BoxMakeWriter::new(Mutex::new(Journal::open()?)),
+        (path, Some(rotation)) => {
+            let file = RotatingFile::open(Path::new(path), rotation)?;
+            BoxMakeWriter::new(Mutex::new(file))
+        }
+        (path, None) => {
+            let file = OpenOptions::new().create(true).append(true).open(path);
+            let file = file.with_context(|| format!("could not open the log output {path}"))?;
+            BoxMakeWriter::new(Mutex::new(file))
+        }
+    })
+}
+
+/// Formats a time for log lines: local time with the offset from UTC.
+pub fn format_timestamp(time: Timestamp, zone: &TimeZone) -> String {
+    let time = time.to_zoned(zone.clone());
+    let form = if time.offset().is_zero() {
+        "%Y-%m-%dT%H:%M:%S%.6fZ"
+    } else {
+        "%Y-%m-%dT%H:%M:%S%.6f%z"
+    };
+    time.strftime(form).to_string()
+}
+
+/// The format of a line: etcd's JSON or its console format.
+struct Form {
+    json: bool,
+    /// The machine's time zone, or the one in `TZ`. As in etcd, it is read once.
+    zone: TimeZone,
+}
+
+impl Form {
+    fn new(json: bool) -> Self {
+        let zone = TimeZone::system();
+        Self { json, zone }
+    }
+}
+
+impl<S, N> FormatEvent<S, N> for Form
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(
+        &self,
+        _context: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        let metadata = event.metadata();
+        let level = match *metadata.level() {
+            Level::ERROR => "error",
+            Level::WARN => "warn",
+            Level::INFO => "info",
+            Level::DEBUG | Level::TRACE => "debug",
+        };
+        let mut fields = Fields::default();
+        event.record(&mut fields);
+        let file = metadata.file().unwrap_or_default();
+        let file = file.rsplit_once("src/").map_or(file, |(_, file)| file);
+        let caller = format!("{file}:{}", metadata.line().unwrap_or_default());
+        let time = format_timestamp(Timestamp::now(), &self.zone);
+        let message = &fields.message;
+        if self.json {
+            let (caller, message) = (json_string(&caller), json_string(message));
+            write!(
+                writer,
+                "{{\"level\":\"{level}\",\"ts\":\"{time}\",\"caller\":{caller},\"msg\":{message}"
+            )?;
+            for (name, value) in &fields.rest {
+                write!(writer, ",{}:{value}", json_string(name))?;
+            }
+            return writeln!(writer, "}}");
+        }
+        write!(writer, "{time}\t{level}\t{caller}\t{message}")?;
+        for (at, (name, value)) in fields.rest.iter().enumerate() {
+            let before = if at == 0 { "\t{" } else { ", " };
+            write!(writer, "{before}{}: {value}", json_string(name))?;
+        }
+        writeln!(writer, "{}", if fields.rest.is_empty() { "" } else { "}" })
+    }
+}
+
+/// A field whose value is a JSON object. Its members are logged as separate fields. A tracing event holds at most 32
+/// fields, and etcd's first line has twice as many.
+const FLATTENED_FIELD: &str = "settings";
+
+#[derive(Default)]
+struct Fields {
+    message: String,
+    /// Names, and values in JSON.
+    rest: Vec<(String, String)>,
+}
+
+impl Fields {
+    fn add(&mut self, field: &Field, value: String) {
+        self.rest.push((field.name().to_owned(), value));
+    }
+}
+
+impl Visit for Fields {
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        let value = format!("{value:?}");
+        match field.name() {
+            "message" => self.message = value,
+            FLATTENED_FIELD => {
+                let many: Map<String, Value> = serde_json::from_str(&value).unwrap_or_default();
+                let many = many.into_iter();
+                self.rest
+                    .extend(many.map(|(name, value)| (name, value.to_string())));
+            }
+            // Lists of strings are JSON arrays, as in etcd's log.
+            _ if serde_json::from_str::<Vec<String>>(&value).is_ok() => self.add(field, value),
+            _ => self.add(field, json_string(&value)),
+        }
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.add(field, json_string(value));
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.add(field, value.to_string());
+    }
+
+    fn record_i64(&mut self, field: &Field, value: i64) {
+        self.add(field, value.to_string());
+    }
+
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        self.add(field, value.to_string());
+    }
+}
+
+/// A JSON string.
+fn json_string(text: &str) -> String {
+    Value::from(text).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passwords_are_not_logged() {
+        let args = [
+            "cairn",
+            "-discovery-password",
+            "a",
+            "--discovery-password=b",
+            "--name=c",
+        ];
+        let logged = without_password(args.map(str::to_owned).to_vec());
+        let expected = [
+            "cairn",
+            "-discovery-password",
+            "***",
+            "--discovery-password=***",
+            "--name=c",
+        ];
+        assert_eq!(logged, expected);
+    }
+
+    #[test]
+    fn timestamps_have_the_zone_offset() {
+        let time = Timestamp::UNIX_EPOCH;
+        for (hours, expected) in [
+            (0, "1970-01-01T00:00:00.000000Z"),
+            (9, "1970-01-01T09:00:00.000000+0900"),
+            (-5, "1969-12-31T19:00:00.000000-0500"),
+        ] {
+            let zone = TimeZone::fixed(jiff::tz::Offset::constant(hours));
+            assert_eq!(format_timestamp(time, &zone), expected);
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! The standard process metrics of Prometheus, read from `/proc` where available.
+
+use super::text::Text;
+
+/// Indexes of the fields after the name in `/proc/self/stat`: the numbers in proc(5) minus three.
+const USER_TIME: usize = 11;
+const SYSTEM_TIME: usize = 12;
+const START_TIME: usize = 19;
+const VIRTUAL_BYTES: usize = 20;
+const RESIDENT_PAGES: usize = 21;
+
+/// A page that begins with the metrics of this process.
+pub fn process_metrics() -> Text {
+    let mut text = Text::default();
+    write_process_metrics(&mut text);
+    text
+}
+
+/// Adds the metrics of this process to a page.
+pub fn write_process_metrics(text: &mut Text) {
+    let files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as f64;
+    let limit = limit("Max open files");
+    text.gauge("os_fd_used", "The number of used file descriptors.", files);
+    text.gauge("os_fd_limit", "The file descriptor limit.", limit);
+    text.gauge(
+        "process_open_fds",
+        "Number of open file descriptors.",
+        files,
+    );
+    text.gauge(
+        "process_max_fds",
+        "Maximum number of open file descriptors.",
+        limit,
+    );
+    text.gauge(
+        "process_virtual_memory_max_bytes",
+        "Maximum amount of virtual memory available in bytes.",
+        self::limit("Max address space"),
+    );
+    write_network_metrics(text);
+    write_stat_metrics(text);
+}
+
+/// The fields of `/proc/self/stat` after the name.
+struct Stat(Vec<f64>);
+
+impl Stat {
+    fn read() -> Option<Self> {
+        let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+        // The name in parentheses may hold spaces.
+        let (_, fields) = stat.rsplit_once(") ")?;
+        let fields = fields
+            .split(' ')
+            .map(|field| field.parse().unwrap_or_default());
+        Some(Self(fields.collect()))
+    }
+
+    fn number(&self, at: usize) -> f64 {
+        self.0.get(at).copied().unwrap_or_default()
+    }
+
+    fn cpu_seconds(&self) -> f64 {
+        let ticks = self.number(USER_TIME) + self.number(SYSTEM_TIME);
+        ticks / rustix::param::clock_ticks_per_second() as f64
+    }
+}
+
+/// Seconds of CPU that the process has used; 0 without `/proc`.
+pub fn cpu_seconds() -> f64 {
+    Stat::read().map_or(0.0, |stat| stat.cpu_seconds())
+}
+
+fn write_stat_metrics(text: &mut Text) {
+    let Some(stat) = Stat::read() else {
+        return;
+    };
+    let number = |at| stat.number(at);
+    let ticks = rustix::param::clock_ticks_per_second() as f64;
+    let page = rustix::param::page_size() as f64;
+    text.counter(
+        "process_cpu_seconds_total",
+        "Total user and system CPU time spent in seconds.",
+        stat.cpu_seconds(),
+    );
+    text.gauge(
+        "process_resident_memory_bytes",
+        "Resident memory size in bytes.",
+        number(RESIDENT_PAGES) * page,
+    );
+    text.gauge(
+        "process_virtual_memory_bytes",
+        "Virtual memory size in bytes.",
+        number(VIRTUAL_BYTES),
+    );
+    if let Some(booted) = boot_time() {
+        text.gauge(
+            "process_start_time_seconds",
+            "Start time of the process since unix epoch in seconds.",
+            booted + number(START_TIME) / ticks,
+        );
+    }
+}
+
+/// The boot time, in seconds since the epoch.
+fn boot_time() -> Option<f64> {
+    let stat = std::fs::read_to_string("/proc/stat").ok()?;
+    let line = stat.lines().find_map(|line| line.strip_prefix("btime "))?;
+    line.trim().parse().ok()
+}
+
+/// A soft limit. As in Go, unlimited is the largest number.
+fn limit(name: &str) -> f64 {
+    let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
+    let line = limits.lines().find_map(|line| line.strip_prefix(name));
+    let soft = line.and_then(|line| line.split_whitespace().next());
+    match soft {
+        Some("unlimited") => u64::MAX as f64,
+        soft => soft.and_then(|text| text.parse().ok()).unwrap_or_default(),
+    }
+}
+
+/// Traffic of the whole network namespace, as in Go's collector.
+fn write_network_metrics(text: &mut Text) {
+    let Ok(netstat) = std::fs::read_to_string("/proc/self/net/netstat") else {
+        return;
+    };
+    let mut lines = netstat
+        .lines()
+        .filter_map(|line| line.strip_prefix("IpExt: "));
+    let (Some(names), Some(values)) = (lines.next(), lines.next()) else {
+        return;
+    };
+    let pairs = names.split(' ').zip(values.split(' '));
+    let value = |wanted: &str| -> Option<f64> {
+        let (_, value) = pairs.clone().find(|(name, _)| *name == wanted)?;
+        value.parse().ok()
+    };
+    if let (Some(received), Some(sent)) = (value("InOctets"), value("OutOctets")) {
+        text.counter(
+            "process_network_receive_bytes_total",
+            "Number of bytes received by the process over the network.",
+            received,
+        );
+        text.counter(
+            "process_network_transmit_bytes_total",
+            "Number of bytes sent by the process over the network.",
+            sent,
+        );
+    }
+}

@@ -1,0 +1,350 @@
+//! `cairn grpc-proxy start`: builds the gRPC proxy and its HTTP endpoints from flags and DNS records.
+
+use std::{process::ExitCode, sync::Arc, time::Duration};
+
+use address::resolve;
+use anyhow::{Context, anyhow, bail, ensure};
+use api::{Meter, Remote, Serves, SlowThresholds, error_response, get, with_metrics};
+use axum::{
+    Router,
+    extract::Request,
+    http::{HeaderMap, StatusCode, header},
+    middleware::{Next, from_fn},
+    response::{IntoResponse, Response},
+    routing::any,
+};
+use budget::Budget;
+use config::{GrpcProxy, KeyPair, ListenTls, Url};
+use listen::{
+    BoundSockets, PingRule, TlsMode,
+    certificates::{SELF_MADE, describe_options, self_signed_pair},
+};
+use metrics::process_metrics;
+use process::{command::run_service, systemd};
+use proxy::{Advertised, Calls, Grpc, GrpcOptions};
+use rustix::system::uname;
+use serde_json::json;
+use tls::{Acceptor, Pair, Tls, Version};
+use tokio::{sync::watch, task::JoinSet};
+use tracing::{info, warn};
+
+use crate::{proxy_loop::leads_to, srv::Records};
+
+/// Runs the proxy until a signal stops it.
+pub fn start(proxy: &GrpcProxy) -> ExitCode {
+    run_service(proxy.debug, || run(proxy))
+}
+
+/// Returns only on an error.
+async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
+    let mut tasks = JoinSet::new();
+    let tls = match &proxy.listen_tls {
+        Some(tls) => Some(listen_tls(proxy, tls)?),
+        None => None,
+    };
+    let options = listen::Options {
+        max_concurrent_streams: proxy.max_concurrent_streams,
+        keepalive_interval: or_default(proxy.keepalive_interval, listen::KEEPALIVE_INTERVAL),
+        keepalive_timeout: or_default(proxy.keepalive_timeout, listen::KEEPALIVE_TIMEOUT),
+        reuse_port: false,
+        names_local: false,
+        write_timeout: None,
+        pings: PingRule::of(Serves::Grpc, proxy.keepalive_min_time),
+    };
+    let bound = bind(&proxy.listen_addr, options)?;
+    info!(
+        address = proxy.listen_addr,
+        "listening for gRPC proxy client requests"
+    );
+    let calls = call_settings(proxy).await?;
+    tasks.spawn(Arc::clone(&calls.tls).reload_on_change());
+    if let Some(tls) = &tls {
+        tasks.spawn(Arc::clone(tls).reload_on_change());
+    }
+    check_endpoints(&calls.endpoints, &bound, &proxy.listen_addr).await?;
+    let endpoints = calls.endpoints.clone();
+    let host = uname().nodename().to_string_lossy().into_owned();
+    let grpc = Grpc::new(&GrpcOptions {
+        calls,
+        namespace: proxy.namespace.clone(),
+        leasing_prefix: proxy.leasing_prefix.clone(),
+        ordering: proxy.ordering,
+        advertised: Advertised {
+            url: proxy.advertise_client_url.clone(),
+            host,
+            prefix: proxy.resolver_prefix.clone(),
+            ttl: proxy.resolver_ttl,
+        },
+    })?;
+    let sync = proxy.calls.auto_sync_interval;
+    let _own = grpc.start((!sync.is_zero()).then_some(sync));
+    let meter = Arc::new(Meter::default());
+    let pages = pages(&grpc, &meter);
+    // Nothing sends a stop: a signal ends the process.
+    let (_stop, stopped) = watch::channel(false);
+    let tls_mode = || match &tls {
+        Some(tls) => TlsMode::Tls(Acceptor::new(Arc::clone(tls), false)),
+        None => TlsMode::Plain,
+    };
+    if !proxy.metrics_addr.is_empty() {
+        let bound = bind_metrics(&proxy.metrics_addr, options)?;
+        info!(
+            address = proxy.metrics_addr,
+            "gRPC proxy listening for metrics"
+        );
+        let tls_mode = if proxy.metrics_addr.starts_with("https") {
+            tls_mode()
+        } else {
+            TlsMode::Plain
+        };
+        let stopped = stopped.clone();
+        let serving = listen::serve(bound, "metrics", tls_mode, pages.clone(), options, stopped);
+        tasks.spawn(serving);
+        info!("gRPC proxy server metrics URL serving");
+    }
+    let mut other = pages;
+    if proxy.enable_pprof {
+        other = other.merge(listen::pprof::router());
+        info!(path = "/debug/pprof", "gRPC proxy enabled pprof");
+    }
+    let never = SlowThresholds {
+        unary: Duration::MAX,
+        apply: Duration::MAX,
+    };
+    // The proxy limits the memory for its clients itself.
+    let counted = |calls| with_metrics(calls, meter, Budget::unlimited(), never, None);
+    let mut router = grpc.router(counted, other);
+    if proxy.log_requests {
+        router = router.layer(from_fn(log_request));
+    }
+    info!(
+        address = proxy.listen_addr,
+        ?endpoints,
+        "started gRPC proxy"
+    );
+    systemd::notify_ready();
+    listen::serve(bound, "client", tls_mode(), router, options, stopped).await;
+    Ok(())
+}
+
+fn or_default(time: Duration, default: Duration) -> Duration {
+    if time.is_zero() { default } else { time }
+}
+
+/// Refuses endpoints that resolve to this proxy. Each call would loop forever.
+async fn check_endpoints(
+    endpoints: &[String],
+    bound: &BoundSockets,
+    listen_addr: &str,
+) -> anyhow::Result<()> {
+    let BoundSockets::Tcp(listener) = bound else {
+        return Ok(());
+    };
+    let own = listener.local_addr()?;
+    for endpoint in endpoints {
+        let url = if endpoint.contains("://") {
+            Url::parse(endpoint)
+        } else {
+            Url::parse(&format!("http://{endpoint}"))
+        };
+        let place = url
+            .ok()
+            .and_then(|url| Some((url.host_str()?.to_owned(), url.port()?)));
+        // Endpoints that are invalid or cannot be resolved yet are reported when they are called.
+        let Some((host, port)) = place.filter(|(_, port)| *port == own.port()) else {
+            continue;
+        };
+        let found = resolve(&host, port).await.unwrap_or_default();
+        ensure!(
+            !found.iter().any(|address| leads_to(*address, own)),
+            "the endpoint {endpoint} is this proxy itself, which listens on {listen_addr}: give those of \
+             members in --endpoints"
+        );
+    }
+    Ok(())
+}
+
+/// Binds `host:port`. An empty host means all addresses of the machine.
+fn bind(address: &str, options: listen::Options) -> anyhow::Result<BoundSockets> {
+    let missing = || anyhow!("listen tcp: address {address}: missing port in address");
+    let (host, port) = address.rsplit_once(':').ok_or_else(missing)?;
+    let listen = |host: &str| {
+        // In a URL, the `%` before an IPv6 zone is escaped.
+        let host = host.replace('%', "%25");
+        let url = Url::parse(&format!("http://{host}:{port}"));
+        let url = url.with_context(|| format!("listen tcp: lookup tcp/{port}: unknown port"))?;
+        listen::bind(&url, options).with_context(|| format!("listen tcp {address}"))
+    };
+    match host {
+        "" => listen("[::]").or_else(|_| listen("0.0.0.0")),
+        host => listen(host),
+    }
+}
+
+fn bind_metrics(address: &str, options: listen::Options) -> anyhow::Result<BoundSockets> {
+    let url = Url::parse(address).ok();
+    let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
+    let url = url.with_context(|| format!("cannot parse {address:?}"))?;
+    listen::bind(&url, options)
+}
+
+fn to_tls_pair(pair: &KeyPair) -> Pair {
+    Pair {
+        certificate: pair.certificate.clone(),
+        key: pair.key.clone(),
+    }
+}
+
+/// The TLS settings for client connections.
+fn listen_tls(proxy: &GrpcProxy, tls: &ListenTls) -> anyhow::Result<Arc<Tls>> {
+    let certificate = match &tls.certificate {
+        Some(certificate) => to_tls_pair(certificate),
+        None => {
+            let folder = proxy.data_dir.join(SELF_MADE).join("proxy");
+            let url = Url::parse(&format!("https://{}", proxy.listen_addr));
+            let url = url.with_context(|| format!("cannot parse {:?}", proxy.listen_addr))?;
+            self_signed_pair(&folder, &[url], tls.self_signed_years)?
+        }
+    };
+    let version = |is: bool, version: Version| is.then_some(version);
+    let options = tls::Options {
+        certificate: Some(certificate),
+        trusted_ca: tls.trusted_ca.clone(),
+        revoked: tls.crl.clone(),
+        min_version: version(tls.min_is_13, Version::Tls13).unwrap_or_default(),
+        max_version: version(tls.max_is_12, Version::Tls12),
+        cipher_suites: tls.cipher_suites.clone(),
+        ..tls::Options::default()
+    };
+    info!(
+        "tls-info" = describe_options(&options),
+        "gRPC proxy server TLS"
+    );
+    Ok(Tls::load("proxy", options)?)
+}
+
+/// The endpoints of the members, and the settings for calling them.
+async fn call_settings(proxy: &GrpcProxy) -> anyhow::Result<Calls> {
+    let calls = &proxy.calls;
+    let mut endpoints = proxy.endpoints.clone();
+    if !proxy.discovery_srv.is_empty() {
+        let records = Records {
+            domain: &proxy.discovery_srv,
+            service_name: &proxy.discovery_srv_name,
+            insecure: proxy.insecure_discovery,
+            trusted_ca: calls.ca.as_deref(),
+        };
+        let found = records.members().await?.urls();
+        if !found.is_empty() {
+            endpoints = found;
+        }
+    }
+    if endpoints.is_empty() {
+        bail!("etcdclient: no available endpoints");
+    }
+    let options = tls::Options {
+        client_certificate: calls.certificate.as_ref().map(to_tls_pair),
+        forbids_common_name: true,
+        trusted_ca: calls.ca.clone(),
+        // A revocation list from another CA does not affect the members' certificates.
+        revoked: proxy.listen_tls.as_ref().and_then(|tls| tls.crl.clone()),
+        insecure_skip_verify: calls.insecure_skip_verify,
+        ..tls::Options::default()
+    };
+    let secure = calls.certificate.is_some() || calls.ca.is_some() || calls.insecure_skip_verify;
+    if calls.insecure_skip_verify {
+        warn!(
+            "--insecure-skip-tls-verify was given, this grpc proxy process skips authentication of \
+             etcd server TLS certificates. This option should be enabled only for testing purposes."
+        );
+    }
+    if secure {
+        info!(
+            "tls-info" = describe_options(&options),
+            "gRPC proxy client TLS"
+        );
+    }
+    Ok(Calls {
+        endpoints,
+        secure,
+        tls: Tls::load("members", options)?,
+        keepalive_time: (!calls.keepalive_time.is_zero()).then_some(calls.keepalive_time),
+        keepalive_timeout: or_default(calls.keepalive_timeout, listen::KEEPALIVE_TIMEOUT),
+        keepalive_while_idle: calls.permit_without_stream,
+        max_send_bytes: calls.max_send_bytes,
+        max_recv_bytes: calls.max_recv_bytes,
+    })
+}
+
+/// The HTTP endpoints: health and metrics, of the members and of the proxy.
+fn pages(grpc: &Grpc, meter: &Arc<Meter>) -> Router {
+    let members = grpc.clone();
+    let health = move || {
+        let grpc = members.clone();
+        async move { health_response(grpc.health().await) }
+    };
+    let itself = grpc.clone();
+    let proxy_health = move || {
+        let grpc = itself.clone();
+        async move { health_response(grpc.proxy_health().await) }
+    };
+    let members = grpc.clone();
+    let metrics = move |headers: HeaderMap| {
+        let grpc = members.clone();
+        async move {
+            match grpc.member_metrics(&headers).await {
+                Ok(metrics) => {
+                    ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics).into_response()
+                }
+                Err(error) => {
+                    warn!(%error, "could not get metrics from any member");
+                    let text = "Internal server error".to_owned();
+                    error_response(StatusCode::INTERNAL_SERVER_ERROR, text)
+                }
+            }
+        }
+    };
+    let (itself, meter) = (grpc.clone(), Arc::clone(meter));
+    let proxy_metrics = move || {
+        let mut text = process_metrics();
+        itself.write_metrics(&mut text);
+        meter.write(&mut text);
+        async move { ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text.0).into_response() }
+    };
+    Router::new()
+        .route("/health", get(health))
+        .route("/proxy/health", get(proxy_health))
+        .route("/metrics", any(metrics))
+        .route("/proxy/metrics", any(proxy_metrics))
+        .fallback(|| async {
+            error_response(StatusCode::NOT_FOUND, "404 page not found".to_owned())
+        })
+}
+
+/// A health response in etcd's format.
+fn health_response(health: Result<(), String>) -> Response {
+    let reason = json!(health.as_ref().err().cloned().unwrap_or_default());
+    let body = format!("{{\"health\":\"{}\",\"reason\":{reason}}}", health.is_ok());
+    if health.is_ok() {
+        return ([(header::CONTENT_TYPE, "text/plain; charset=utf-8")], body).into_response();
+    }
+    warn!(output = body, "/health error");
+    error_response(StatusCode::SERVICE_UNAVAILABLE, body)
+}
+
+/// Logs each call. The request body is not logged, because it may contain a password.
+async fn log_request(request: Request, next: Next) -> Response {
+    let path = request.uri().path().trim_start_matches('/');
+    let (service, method) = path.split_once('/').unwrap_or((path, ""));
+    let remote = request.extensions().get::<Remote>();
+    let remote = remote
+        .map(|remote| remote.0.to_string())
+        .unwrap_or_default();
+    info!(
+        "grpc.service" = service,
+        "grpc.method" = method,
+        "peer.address" = remote,
+        "received a call"
+    );
+    next.run(request).await
+}

@@ -1,0 +1,146 @@
+//! `cairn mcp`: connects the crate `mcp` to the store, and to stdio or an HTTP listener.
+
+use std::{net::SocketAddr, process::ExitCode, sync::Arc};
+
+use anyhow::Context;
+use api::CommonName;
+use client::Members;
+use config::{Credentials, Mcp, McpHttp};
+use listen::{BoundSockets, TlsMode};
+use mcp::{HttpOptions, Login, OAuth, Required, Server, Store};
+use oidc::Verifier;
+use process::{
+    command::{self, wait_for_signal},
+    format_error, systemd,
+};
+use tls::{Acceptor, Pair, Tls};
+use tokio::sync::watch;
+use tracing::{error, info};
+
+/// Maximum number of requests on one HTTP/2 connection.
+const MAX_STREAMS: u32 = 1024;
+
+/// Runs the server until a signal, or until standard input ends. Logs and errors go to standard error.
+pub fn start(settings: &Mcp) -> ExitCode {
+    command::run_to_end(async {
+        logging::init_default(false)?;
+        Ok(run(settings).await?)
+    })
+}
+
+async fn run(settings: &Mcp) -> anyhow::Result<()> {
+    let client = &settings.client;
+    let channels = Members::new(client)?.channels();
+    let login = match client.credentials.clone() {
+        Some(Credentials::Password { name, password }) => Some(Login::of_server(name, password)),
+        Some(Credentials::Token(token)) => Some(Login::of_token(token.parse()?)),
+        None => None,
+    };
+    let server = Server::new(mcp::Options {
+        store: Store::new(channels, client.dial_timeout, client.command_timeout),
+        login,
+        prefix: settings.prefix.clone(),
+        allow_delete: settings.allow_delete,
+    });
+    let signalled = async {
+        if let Err(error) = wait_for_signal().await {
+            error!(error = format_error(&error), "stopping the MCP server");
+        }
+    };
+    info!(endpoints = ?client.endpoints, prefix = settings.prefix, "starting an MCP server");
+    match &settings.http {
+        Some(http) => serve_http(&server, http, signalled).await,
+        None => {
+            let served = server
+                .serve_stdio(settings.caller_id.clone(), signalled)
+                .await;
+            served.context("could not serve MCP on standard input and output")
+        }
+    }
+}
+
+async fn serve_http(
+    server: &Server,
+    http: &McpHttp,
+    signalled: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
+    let tls_mode = load_tls(http)?;
+    let oauth = load_oauth(http)?;
+    let listener = listen::bind_tcp(http.address, false).with_context(|| {
+        let address = http.address;
+        format!("could not listen on {address}; is another server running on that port?")
+    })?;
+    let address = SocketAddr::new(http.address.ip(), listener.local_addr()?.port());
+    let scheme = http.certificate.as_ref().map_or("http", |_| "https");
+    let mut options = HttpOptions {
+        required: if http.require_user {
+            Required::User
+        } else if oauth.is_some() {
+            Required::Token
+        } else if http.trusted_ca.is_none() && address.ip().is_loopback() {
+            Required::Nothing
+        } else {
+            Required::Certificate
+        },
+        oauth,
+        certificate_name: |extensions| Some(extensions.get::<CommonName>()?.0.to_string()),
+        hosts: http.hosts.clone(),
+        origins: http.origins.clone(),
+    };
+    if !address.ip().is_unspecified() {
+        options.hosts.push(address.ip().to_string());
+        // The server's own origin. It serves no pages, so no script has that origin.
+        options.origins.push(format!("{scheme}://{address}"));
+    }
+    let limits = listen::Options {
+        max_concurrent_streams: MAX_STREAMS,
+        ..listen::Options::PAGES
+    };
+    let (stop, stopped) = watch::channel(false);
+    // A refusal comes before the body is read, and curl would lose it to the reset of its stream.
+    let router = api::with_draining(server.router(options));
+    let bound = BoundSockets::Tcp(listener);
+    let stopping = async {
+        signalled.await;
+        server.stop();
+        stop.send_replace(true);
+    };
+    // `join` polls in order, so the signal handlers exist before the server reports that it is ready.
+    let serving = async {
+        let url = format!("{scheme}://{address}{}", mcp::PATH);
+        info!(url, "serving MCP over HTTP");
+        systemd::notify_ready();
+        listen::serve(bound, listen::CLIENT, tls_mode, router, limits, stopped).await;
+    };
+    futures::future::join(stopping, serving).await;
+    Ok(())
+}
+
+/// Keys are not saved, because this server has no data directory.
+fn load_oauth(http: &McpHttp) -> anyhow::Result<Option<OAuth>> {
+    let Some(settings) = http.oauth.clone() else {
+        return Ok(None);
+    };
+    let verifier = Verifier::open(&settings.file, None).context("--oidc-file cannot be used")?;
+    tokio::spawn(Arc::clone(&verifier).run());
+    let oauth = OAuth::new(verifier, settings.resource, settings.users, settings.scopes);
+    oauth.context("--resource-url is not a valid URL").map(Some)
+}
+
+fn load_tls(http: &McpHttp) -> anyhow::Result<TlsMode> {
+    let Some(pair) = &http.certificate else {
+        return Ok(TlsMode::Plain);
+    };
+    let options = tls::Options {
+        certificate: Some(Pair {
+            certificate: pair.certificate.clone(),
+            key: pair.key.clone(),
+        }),
+        trusted_ca: http.trusted_ca.clone(),
+        ..tls::Options::default()
+    };
+    let tls = Tls::load("mcp", options)?;
+    tokio::spawn(Arc::clone(&tls).reload_on_change());
+    let acceptor = Acceptor::new(tls, false).naming_users(http.trusted_ca.is_some());
+    Ok(TlsMode::Tls(acceptor))
+}

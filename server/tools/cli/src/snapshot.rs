@@ -1,0 +1,52 @@
+//! `cairn snapshot`: saves, inspects, verifies and restores snapshot files, with the messages and exit codes of etcdctl
+//! and etcdutl.
+
+mod restore;
+mod save;
+mod status;
+
+use std::{path::Path, process::ExitCode};
+
+use config::{Snapshot, SnapshotTask};
+use process::command::{self, BAD_ARGUMENTS, CommandError};
+
+/// Runs a `cairn snapshot` command.
+pub fn start(snapshot: Snapshot) -> ExitCode {
+    command::run_to_end(run(snapshot))
+}
+
+async fn run(Snapshot { files, task }: Snapshot) -> Result<(), CommandError> {
+    let [file] = &files[..] else {
+        let problem = match task {
+            SnapshotTask::Save { .. } => "snapshot save expects one argument <filename>",
+            SnapshotTask::Status { .. } => "snapshot status requires exactly one argument",
+            SnapshotTask::Verify => "snapshot verify requires exactly one argument",
+            SnapshotTask::Restore(_) => "snapshot restore requires exactly one argument",
+        };
+        return Err(CommandError::new(BAD_ARGUMENTS, problem));
+    };
+    let file = Path::new(file);
+    match task {
+        SnapshotTask::Save { client, limit } => save::save(&client, limit, file).await,
+        SnapshotTask::Status { write_out } => status::print(file, &write_out),
+        SnapshotTask::Verify => verify(file),
+        SnapshotTask::Restore(wanted) => restore::restore(file, *wanted).await,
+    }
+}
+
+/// Checks everything in a file that can be checked.
+fn verify(file: &Path) -> Result<(), CommandError> {
+    let snapshot = ::snapshot::Snapshot::open(file)?;
+    snapshot.verify()?;
+    // A checksum only says that the file is as it was written.
+    snapshot.check_pages()?;
+    let rows = snapshot.check_rows()?;
+    println!("{} is intact: {rows} rows", file.display());
+    if !snapshot.has_sum()? {
+        println!(
+            "It has no SHA-256, so a changed value is not noticed: it is a copy of a database, and not of \
+             'snapshot save'"
+        );
+    }
+    Ok(())
+}

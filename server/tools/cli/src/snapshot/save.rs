@@ -1,0 +1,131 @@
+//! `cairn snapshot save`.
+
+use std::{
+    ffi::OsString,
+    fs::{self, File},
+    io::Write,
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context, bail, ensure};
+use client::{Members, receive};
+use config::Client;
+use datadir::{folder_of, free_bytes, sync_folder};
+use process::command::{CommandError, INTERRUPTED, SIGNALED, wait_for_signal};
+use tokio::{select, time::timeout};
+
+/// Suffix of an incomplete file.
+const PART: &str = ".part";
+/// The file is private because it contains password hashes.
+const FILE_MODE: u32 = 0o600;
+
+/// Saves a snapshot of the member that `client` names as `file`.
+pub(super) async fn save(
+    client: &Client,
+    limit: Option<Duration>,
+    file: &Path,
+) -> Result<(), CommandError> {
+    if client.endpoints.len() != 1 {
+        return Err(CommandError::new(
+            INTERRUPTED,
+            format!(
+                "snapshot must be requested to one selected node, not multiple [{}]: name one with --endpoints",
+                client.endpoints.join(" ")
+            ),
+        ));
+    }
+    let fetched = async {
+        match limit {
+            None => fetch(client, file).await,
+            Some(limit) => timeout(limit, fetch(client, file))
+                .await
+                .unwrap_or_else(|_| {
+                    bail!("the snapshot was not received within --command-timeout")
+                }),
+        }
+    };
+    let version = select! {
+        fetched = fetched => fetched.map_err(|why| CommandError { code: INTERRUPTED, why })?,
+        interrupt = wait_for_signal() => {
+            interrupt?;
+            return Err(CommandError::new(SIGNALED, "interrupted; nothing was saved"));
+        }
+    };
+    println!("Snapshot saved at {}", file.display());
+    if !version.is_empty() {
+        println!("Server version {version}");
+    }
+    Ok(())
+}
+
+/// A partial file. Dropping it before the rename deletes it.
+struct Part {
+    path: PathBuf,
+    file: File,
+}
+
+impl Part {
+    fn create(of: &Path) -> anyhow::Result<Self> {
+        let mut path: OsString = of.into();
+        path.push(PART);
+        let path = PathBuf::from(path);
+        let mut options = File::options();
+        options
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(FILE_MODE);
+        let file = options.open(&path);
+        let file = file.with_context(|| format!("could not open {}", path.display()))?;
+        Ok(Self { path, file })
+    }
+}
+
+impl Drop for Part {
+    fn drop(&mut self) {
+        // Fails harmlessly after the rename.
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+/// Downloads the snapshot to `path`. Returns the member's storage version.
+async fn fetch(client: &Client, path: &Path) -> anyhow::Result<String> {
+    ensure!(
+        !path.is_dir(),
+        "{} is a folder: name a file in it",
+        path.display()
+    );
+    let members = Members::new(client)?;
+    let mut part = Part::create(path)?;
+    let (_, mut parts) = members.snapshot().await?;
+    let mut version = None;
+    receive(&mut parts, |received| {
+        if version.is_none() {
+            version = Some(received.version.clone());
+            check_space(path, received.remaining_bytes)?;
+        }
+        part.file
+            .write_all(&received.blob)
+            .with_context(|| format!("could not write {}", part.path.display()))
+    })
+    .await?;
+    part.file
+        .sync_all()
+        .and_then(|()| fs::rename(&part.path, path))
+        .and_then(|()| sync_folder(folder_of(path)))
+        .with_context(|| format!("could not save {}", path.display()))?;
+    Ok(version.unwrap_or_default())
+}
+
+/// Checks the free space before the download fills the disk.
+fn check_space(path: &Path, bytes: u64) -> anyhow::Result<()> {
+    let free = free_bytes(folder_of(path))?;
+    ensure!(
+        free >= bytes,
+        "the snapshot needs {bytes} bytes more, and {} has {free} free: free space there or choose another disk",
+        path.display()
+    );
+    Ok(())
+}

@@ -1,0 +1,199 @@
+//! `cairn gateway start`: builds the TCP proxy from flags and DNS records.
+
+use std::{
+    io::{self, Write},
+    net::{IpAddr, SocketAddr},
+    process::ExitCode,
+    time::Duration,
+};
+
+use address::{resolve, split_host_port};
+use anyhow::Context;
+use config::{TcpGateway, Url};
+use discovery::Clients;
+use process::{
+    command::{FAILED, run_service},
+    files, systemd,
+};
+use proxy::{Endpoint, Options, Tcp};
+
+use crate::{proxy_loop::leads_to, srv::Records};
+
+/// Maximum number of concurrent clients.
+const MAX_CONNECTIONS: usize = 20_000;
+/// Maximum number of connections to one endpoint that have had no byte from it.
+const MAX_UNANSWERED: usize = 256;
+/// How long such a connection may keep others waiting.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Runs the gateway until a signal stops it.
+pub fn start(gateway: &TcpGateway) -> ExitCode {
+    run_service(false, || {
+        logging::log_arguments();
+        run(gateway)
+    })
+}
+
+/// Returns only on an error. As in etcd, flag errors go to standard output.
+async fn run(gateway: &TcpGateway) -> anyhow::Result<()> {
+    let found = match gateway.discovery_srv.as_str() {
+        "" => Clients::default(),
+        domain => {
+            let records = Records {
+                domain,
+                service_name: &gateway.discovery_srv_name,
+                insecure: gateway.insecure_discovery,
+                trusted_ca: gateway.trusted_ca.as_deref(),
+            };
+            records.members().await?
+        }
+    };
+    let endpoints = if found.0.is_empty() {
+        parse_endpoints(&gateway.endpoints)
+    } else {
+        Ok(found
+            .0
+            .into_iter()
+            .map(|(record, _)| Endpoint {
+                host: record.target,
+                port: record.port,
+                priority: record.priority,
+                weight: record.weight,
+            })
+            .collect())
+    };
+    let endpoints: Vec<Endpoint> = match endpoints {
+        Ok(endpoints) => endpoints,
+        Err(endpoint) => return exit_with(&format!("error parsing endpoint {endpoint:?}")),
+    };
+    let address = match check(&gateway.listen_addr, &endpoints).await {
+        Ok(address) => address,
+        Err(problem) => return exit_with(&problem),
+    };
+    let listener = listen::bind_tcp(address, false);
+    let listener = listener.with_context(|| format!("listen tcp {}", gateway.listen_addr))?;
+    // Each client needs two file descriptors.
+    let max_connections = (files::for_connections() / 2).clamp(1, MAX_CONNECTIONS);
+    let options = Options {
+        retry_delay: gateway.retry_delay,
+        max_connections,
+        max_unanswered: MAX_UNANSWERED.min(max_connections.div_ceil(2)),
+        answer_timeout: FIRST_BYTE_TIMEOUT,
+    };
+    systemd::notify_ready();
+    Tcp::new(endpoints, options).serve(listener).await;
+    Ok(())
+}
+
+/// Prints a problem to standard output and exits.
+fn exit_with(problem: &str) -> anyhow::Result<()> {
+    let mut output = io::stdout();
+    // If standard output is closed, the problem cannot be reported.
+    let _ = writeln!(output, "{problem}").and_then(|()| output.flush());
+    std::process::exit(i32::from(FAILED))
+}
+
+/// Parses the endpoints in the flags. A scheme is optional and ignored.
+///
+/// # Errors
+/// Returns the first endpoint without a host and a port.
+fn parse_endpoints(endpoints: &[String]) -> Result<Vec<Endpoint>, String> {
+    let endpoint = |text: &String| {
+        let url = Url::parse(text).ok();
+        let authority = url.as_ref().map(Url::authority);
+        let authority = authority.filter(|authority| !authority.is_empty());
+        let authority = authority.unwrap_or(text);
+        let named = split_host_port(authority)
+            .and_then(|(host, port)| Some(Endpoint::new(host.to_owned(), port.parse().ok()?)));
+        named.ok_or_else(|| authority.to_owned())
+    };
+    endpoints.iter().map(endpoint).collect()
+}
+
+/// Resolves the listen address, and checks that no endpoint is the gateway itself. As in Go, it picks one address and
+/// prefers IPv4.
+///
+/// # Errors
+/// etcd's message for the problem.
+async fn check(listen_addr: &str, endpoints: &[Endpoint]) -> Result<SocketAddr, String> {
+    let invalid = || format!("failed to validate listen address: {listen_addr}");
+    let (listen_host, listen_port) = split_host_port(listen_addr).ok_or_else(invalid)?;
+    let lookup = async |host: &str| -> Option<Vec<IpAddr>> {
+        let found = resolve(host, 0).await.ok()?;
+        Some(found.iter().map(SocketAddr::ip).collect())
+    };
+    let own = lookup(listen_host).await;
+    let own = own.ok_or_else(|| format!("failed to resolve listen host: {listen_host}"))?;
+    let listen_port = listen_port.parse().ok();
+    for endpoint in endpoints {
+        let (host, port) = (&endpoint.host, endpoint.port);
+        let found = lookup(host).await;
+        let found = found.ok_or_else(|| format!("failed to resolve endpoint host: {host}"))?;
+        let leads_here = |address: &&IpAddr| {
+            let mut own = own.iter().zip(listen_port);
+            own.any(|(own, own_port)| {
+                leads_to(
+                    SocketAddr::new(**address, port),
+                    SocketAddr::new(*own, own_port),
+                )
+            })
+        };
+        if let Some(address) = found.iter().find(leads_here) {
+            return Err(format!(
+                "SRV or endpoint ({host}:{port}->{address}:{port}) should not resolve to the \
+                 gateway listen addr ({listen_addr})"
+            ));
+        }
+    }
+    if endpoints.is_empty() {
+        return Err("no endpoints found".to_owned());
+    }
+    let address = own.iter().find(|address| address.is_ipv4()).or(own.first());
+    let port = listen_port.ok_or_else(invalid)?;
+    let address = address.ok_or_else(|| format!("failed to resolve listen host: {listen_host}"))?;
+    Ok(SocketAddr::new(*address, port))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn endpoints_are_taken_with_and_without_a_scheme() {
+        let listed = |text: &str| parse_endpoints(&[text.to_owned()]).map(|mut all| all.remove(0));
+        for text in [
+            "a.example:1",
+            "http://a.example:1",
+            "https://user@a.example:1/path",
+        ] {
+            let endpoint = Endpoint::new("a.example".to_owned(), 1);
+            assert_eq!(listed(text), Ok(endpoint), "{text}");
+        }
+        assert_eq!(listed("[::1]:5").unwrap().host, "::1");
+        for (text, message) in [
+            ("a", "a"),
+            ("a:b", "a:b"),
+            ("::1:5", "::1:5"),
+            ("http://a", "a"),
+            ("unix:///a", "unix:///a"),
+        ] {
+            assert_eq!(listed(text), Err(message.to_owned()), "{text}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_gateway_does_not_lead_to_itself() {
+        let endpoint = |port| vec![Endpoint::new("localhost".to_owned(), port)];
+        let own = check("127.0.0.1:5", &endpoint(5)).await.unwrap_err();
+        assert!(
+            own.contains("should not resolve to the gateway listen addr"),
+            "{own}"
+        );
+        let own = check("0.0.0.0:5", &endpoint(5)).await.unwrap_err();
+        assert!(own.contains("(localhost:5->"), "{own}");
+        let address = check("localhost:5", &endpoint(6)).await.unwrap();
+        assert_eq!(address, SocketAddr::from(([127, 0, 0, 1], 5)));
+    }
+}
