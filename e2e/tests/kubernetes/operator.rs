@@ -94,16 +94,10 @@ impl Story {
         self.typed(
             "docs/start/kubernetes.md",
             "helm install cairn-operator",
-<<<<<<< HEAD
-            &own,
-        );
-        k8s.must(&["create", "namespace", NS]).unwrap();
-=======
             &replacements,
         );
 
         k8s.kubectl_ok(&["create", "namespace", NS]).unwrap();
->>>>>>> main
         let enforce = "pod-security.kubernetes.io/enforce=restricted";
         k8s.kubectl_ok(&["label", "namespace", NS, enforce])
             .unwrap();

@@ -324,12 +324,8 @@ impl Story {
         );
         let unconfirmed = self.try_typed("docs/kubernetes/kubectl.md", "recover db", &[]);
         assert_contains(&unconfirmed.stderr, &["ARE LOST", "Add --yes"]);
-<<<<<<< HEAD
-        assert_eq!(self.requests(), before);
-=======
         assert_eq!(self.changeable_state(), before);
 
->>>>>>> main
         let recovered = self.typed(
             "docs/kubernetes/kubectl.md",
             "recover db",

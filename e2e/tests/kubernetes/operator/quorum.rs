@@ -89,19 +89,11 @@ impl Story {
             .unwrap();
 
         for node in ["node-2", "node-3"] {
-<<<<<<< HEAD
-            let own = [("worker-2", node)];
-            self.typed(
-                "docs/troubleshooting/lost-quorum.md",
-                "out-of-service=",
-                &own,
-=======
             let replacements = [("worker-2", node)];
             self.typed(
                 "docs/troubleshooting/lost-quorum.md",
                 "out-of-service=",
                 &replacements,
->>>>>>> main
             );
         }
         self.k8s
@@ -114,19 +106,11 @@ impl Story {
 
         for (number, node) in [(2, "node-2"), (3, "node-3")] {
             self.k8s.return_node(number).unwrap();
-<<<<<<< HEAD
-            let own = [("worker-2", node)];
-            self.typed(
-                "docs/troubleshooting/lost-quorum.md",
-                "out-of-service-",
-                &own,
-=======
             let replacements = [("worker-2", node)];
             self.typed(
                 "docs/troubleshooting/lost-quorum.md",
                 "out-of-service-",
                 &replacements,
->>>>>>> main
             );
         }
         self.wait_ready("db", 3);
@@ -166,19 +150,11 @@ impl Story {
             &[],
         );
         let etcdutl = tool("etcdutl").display().to_string();
-<<<<<<< HEAD
-        let own: [(&str, &str); 1] = [("etcdutl", &etcdutl)];
-        self.typed(
-            "docs/troubleshooting/lost-quorum.md",
-            "snapshot restore",
-            &own,
-=======
         let replacements: [(&str, &str); 1] = [("etcdutl", &etcdutl)];
         self.typed(
             "docs/troubleshooting/lost-quorum.md",
             "snapshot restore",
             &replacements,
->>>>>>> main
         );
         let pod = pages::yaml("docs/troubleshooting/lost-quorum.md", "kind: Pod");
         let tools = self.k8s.get(&["pod", TOOLS, "--namespace", NS]).unwrap();

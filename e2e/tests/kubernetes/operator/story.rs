@@ -778,11 +778,7 @@ impl Story {
         self.typed(
             "docs/kubernetes/configuration.md",
             "cairn.dev/adopt",
-<<<<<<< HEAD
-            &[("UID", &kept)],
-=======
             &[("UID", &old_uid)],
->>>>>>> main
         );
         self.wait_ready("db", 3);
         assert_eq!(self.member_ids("db"), ids, "the members changed");

@@ -69,11 +69,7 @@ impl Story {
     }
 
     pub fn log_in_as_users(&self) {
-<<<<<<< HEAD
-        let cluster = format!("etcd/{GUARDED}");
-=======
         let cluster = format!("etcd/{AUTH_CLUSTER}");
->>>>>>> main
         self.typed(
             "docs/kubernetes/users.md",
             "etcduser/worker",
