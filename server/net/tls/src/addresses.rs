@@ -11,8 +11,7 @@ use hickory_resolver::{
 };
 use rustls_pki_types::CertificateDer;
 use tokio::net::lookup_host;
-
-use crate::x509::X509;
+use x509::X509;
 
 /// Checks a certificate's SANs against the remote address. A certificate without SANs passes. Host names are checked by
 /// both forward and reverse lookup.

@@ -10,9 +10,8 @@ use std::{
 };
 
 use rustls_pki_types::SignatureVerificationAlgorithm;
+use x509::{MIN_RSA_BITS, Usage, X509};
 use x509_cert::der::{DateTime, Reader, SliceReader};
-
-use crate::x509::{MIN_RSA_BITS, Usage, X509};
 
 /// Maximum number of candidate issuers tried for one chain, as in Go. It bounds the work that untrusted certificates
 /// can cause.

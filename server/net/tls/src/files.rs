@@ -12,12 +12,9 @@ use rustls_pki_types::{
     pem::{self, PemObject},
 };
 use sha2::{Digest, Sha256};
+use x509::{MIN_RSA_BITS, RevocationList, X509};
 
-use crate::{
-    Error, Pair,
-    chain::Pool,
-    x509::{MIN_RSA_BITS, RevocationList, X509},
-};
+use crate::{Error, Pair, chain::Pool};
 
 /// Maximum file size. The largest revocation lists have a few hundred thousand entries.
 const MAX_FILE_BYTES: usize = 16 << 20;

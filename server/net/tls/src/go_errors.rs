@@ -3,8 +3,7 @@
 use std::{cell::Cell, error::Error, io};
 
 use rustls::{AlertDescription, Error as TlsError, InvalidMessage, PeerIncompatible};
-
-use crate::x509::X509;
+use x509::X509;
 
 /// An error that can cross task boundaries.
 pub(crate) type BoxError = Box<dyn Error + Send + Sync>;

@@ -9,11 +9,11 @@ use tokio::{
     time::timeout,
 };
 use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
+use x509::X509;
 
 use crate::{
     Tls, addresses,
     go_errors::{BoxError, is_end, with_rejected_certificate},
-    x509::X509,
 };
 
 /// The handshake timeout, as in etcd.

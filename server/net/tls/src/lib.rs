@@ -23,14 +23,12 @@ mod files;
 mod go_errors;
 mod handshake;
 mod memory;
-mod names;
 mod reload;
 mod self_signed;
 mod suites;
 #[cfg(test)]
 mod tests;
 mod trust;
-mod x509;
 
 use std::path::PathBuf;
 
@@ -45,7 +43,6 @@ pub use self_signed::self_signed_pair;
 pub use suites::Version;
 pub use tokio_rustls::server::TlsStream;
 pub use trust::{Allowed, ExpectedName};
-pub use x509::{Malformed, X509};
 
 /// A certificate, followed by its intermediates, and its key, both as PEM files.
 #[derive(Clone, Debug, PartialEq, Eq)]

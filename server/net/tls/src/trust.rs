@@ -13,12 +13,12 @@ use rustls::{
     server::danger::{ClientCertVerified, ClientCertVerifier},
 };
 use rustls_pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use x509::{MIN_RSA_BITS, Malformed, PublicKey, Usage, X509};
 
 use crate::{
     chain::{Invalid, Pool, Verification},
     files::{Anchors, Revoked},
     go_errors::record_rejection,
-    x509::{MIN_RSA_BITS, Malformed, PublicKey, Usage, X509},
 };
 
 /// Which trusted certificates are allowed.

@@ -2,6 +2,14 @@
 //!
 //! etcd accepts what Go can parse, so this parser accepts and rejects the same. Other parsers reject certificates that
 //! are in use: version 1, long serial numbers, or a leaf that is marked as a CA.
+//!
+//! Owns: certificates, revocation lists, and the matching of names ([`names`]).
+//!
+//! Must never know: sockets, files, or which certificates are trusted. The crate `tls` decides that.
+//!
+//! Start reading in [`X509::read`].
+
+pub mod names;
 
 use std::{collections::HashSet, net::IpAddr, time::Duration};
 
@@ -42,7 +50,7 @@ const RSA_ENCRYPTION: [u8; 11] = [
     0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01,
 ];
 /// The shortest RSA key that the TLS library verifies signatures with.
-pub(crate) const MIN_RSA_BITS: usize = 2048;
+pub const MIN_RSA_BITS: usize = 2048;
 
 /// The index of the key usage bit that allows signing certificates.
 const SIGNS_CERTIFICATES: usize = 5;
@@ -52,11 +60,11 @@ const KEY_USAGES: usize = 9;
 /// Why a certificate or a revocation list cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("x509: {0}")]
-pub struct Malformed(pub(crate) &'static str);
+pub struct Malformed(pub &'static str);
 
 /// The purpose of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Usage {
+pub enum Usage {
     /// Client authentication.
     Client,
     /// Server authentication.
@@ -66,27 +74,33 @@ pub(crate) enum Usage {
 /// A parsed certificate.
 #[derive(Clone, Debug)]
 pub struct X509 {
-    pub(crate) raw: Vec<u8>,
+    /// The whole certificate, in DER.
+    pub raw: Vec<u8>,
     version: u8,
     serial: Vec<u8>,
-    /// The signed bytes, the signature algorithm, and the signature.
-    pub(crate) signed: Vec<u8>,
-    pub(crate) algorithm: Vec<u8>,
-    pub(crate) signature: Vec<u8>,
+    /// The signed bytes.
+    pub signed: Vec<u8>,
+    /// The signature algorithm.
+    pub algorithm: Vec<u8>,
+    /// The signature.
+    pub signature: Vec<u8>,
     /// The issuer and subject names, in DER. Chain building compares them byte by byte.
-    pub(crate) issuer: Vec<u8>,
-    pub(crate) subject: Vec<u8>,
+    pub issuer: Vec<u8>,
+    /// The subject name, in DER.
+    pub subject: Vec<u8>,
     issuer_name: Option<String>,
     common_name: Option<String>,
     not_before: Duration,
     not_after: Duration,
-    pub(crate) key: PublicKey,
-    pub(crate) extensions: Extensions,
+    /// The subject's public key.
+    pub key: PublicKey,
+    /// Its extensions.
+    pub extensions: Extensions,
 }
 
 /// A public key.
 #[derive(Clone, Debug)]
-pub(crate) struct PublicKey {
+pub struct PublicKey {
     /// All of it, as a `SubjectPublicKeyInfo`.
     pub info: Vec<u8>,
     /// Its algorithm with parameters, without the outer tag.
@@ -111,7 +125,7 @@ impl PublicKey {
 
 /// The extensions that matter for TLS.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Extensions {
+pub struct Extensions {
     /// Whether there is an unknown critical extension. Such a certificate must not be trusted.
     pub has_unknown: bool,
     /// Whether it is a CA, and the maximum number of CAs between it and a leaf.
@@ -119,9 +133,13 @@ pub(crate) struct Extensions {
     /// Whether the key usage allows signing certificates; `None` if it is unrestricted.
     signs: Option<bool>,
     usages: Usages,
+    /// The subject alternative names.
     pub alt_names: AltNames,
+    /// The names that a CA may certify.
     pub name_constraints: Option<NameConstraints>,
+    /// The subject key identifier.
     pub subject_key: Vec<u8>,
+    /// The authority key identifier.
     pub authority_key: Vec<u8>,
     /// Whether it requires a policy in the certificates below it.
     pub has_policy_demands: bool,
@@ -218,7 +236,7 @@ impl X509 {
     }
 
     /// Whether its extended key usage allows a purpose. A certificate without one allows all.
-    pub(crate) fn is_for(&self, usage: Usage) -> bool {
+    pub fn is_for(&self, usage: Usage) -> bool {
         let Usages {
             is_limited,
             client,
@@ -396,7 +414,7 @@ impl Extensions {
 
 /// A parsed revocation list (CRL).
 #[derive(Debug)]
-pub(crate) struct RevocationList {
+pub struct RevocationList {
     /// The issuer's name, in DER.
     pub issuer: Vec<u8>,
     /// Serial numbers without leading zeros.

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use x509_cert::der::{AnyRef, Decode, Reader, SliceReader, Tag, Tagged};
 
-use crate::x509::{Malformed, context_tag, read_optional, read_sequence, reader};
+use crate::{Malformed, context_tag, read_optional, read_sequence, reader};
 
 /// Kinds of names in DER, by the numbers of their tags.
 const EMAIL: u32 = 1;
@@ -20,14 +20,17 @@ const MAX_LISTED: usize = 100;
 
 /// The alternative names of a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct AltNames {
+pub struct AltNames {
+    /// DNS names.
     pub hosts: Vec<String>,
+    /// IP addresses.
     pub addresses: Vec<IpAddr>,
     emails: Vec<String>,
     uris: Vec<String>,
 }
 
 impl AltNames {
+    /// Parses the extension.
     pub fn read(extension: &mut SliceReader<'_>) -> Result<Self, Malformed> {
         let mut found = Self::default();
         let mut all = read_sequence(extension, "invalid subject alternative names")?;
@@ -144,7 +147,7 @@ fn matches(pattern: &str, host: &str) -> bool {
 
 /// The names that a CA may sign.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct NameConstraints {
+pub struct NameConstraints {
     permitted: Subtrees,
     excluded: Subtrees,
 }

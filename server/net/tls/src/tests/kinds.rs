@@ -2,6 +2,7 @@
 
 use rcgen::{CidrSubnet, CustomExtension, GeneralSubtree, NameConstraints};
 use rustls_pki_types::{CertificateDer, UnixTime};
+use x509::{RevocationList, X509};
 
 use super::{
     forge::{self, parts, version_1},
@@ -11,7 +12,6 @@ use crate::{
     files::Anchors,
     memory, suites,
     trust::{Clients, Servers},
-    x509::{RevocationList, X509},
 };
 
 type Params = CertificateParams;
