@@ -568,7 +568,7 @@ impl Retain {
         match self.on_replace.as_str() {
             "Delete" => Some(Duration::ZERO),
             "Retain" => None,
-            time => duration::of(time),
+            time => duration::parse(time),
         }
     }
 }
@@ -757,7 +757,7 @@ impl Canary {
         let seconds = Duration::from_secs(self.soak_seconds.try_into().unwrap_or_default());
         self.soak
             .as_deref()
-            .and_then(duration::of)
+            .and_then(duration::parse)
             .unwrap_or(seconds)
     }
 }

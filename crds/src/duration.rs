@@ -1,20 +1,12 @@
-//! Times as specs have them: hours, minutes and seconds, such as `24h` or `1h30m`.
+//! Durations in specs: hours, minutes and seconds, such as `24h` or `1h30m`.
 
 use std::time::Duration;
 
-/// The time; `None` when the text is none. The CRD's patterns let nothing else in, so a text that
-/// is none was stored under another schema.
-pub fn of(text: &str) -> Option<Duration> {
-    let mut rest = text;
-    let mut seconds = 0u64;
-    for (unit, length) in [('h', 3600), ('m', 60), ('s', 1)] {
-        if let Some((count, after)) = rest.split_once(unit) {
-            let count: u64 = count.parse().ok()?;
-            seconds = seconds.checked_add(count.checked_mul(length)?)?;
-            rest = after;
-        }
-    }
-    (rest.is_empty() && !text.is_empty()).then(|| Duration::from_secs(seconds))
+use jiff::SignedDuration;
+
+/// Parses a duration; `None` if it is invalid or negative. The CRD's patterns admit only the format above.
+pub fn parse(text: &str) -> Option<Duration> {
+    text.parse::<SignedDuration>().ok()?.try_into().ok()
 }
 
 #[cfg(test)]
@@ -22,13 +14,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read() {
+    fn parses_hours_minutes_and_seconds() {
         for (text, seconds) in [
             ("24h", Some(86_400)),
             ("1h30m", Some(5400)),
             ("1h1m1s", Some(3661)),
             ("90s", Some(90)),
             ("0s", Some(0)),
+            ("007m", Some(420)),
+            ("999999h999999m999999s", Some(999_999 * 3661)),
             ("", None),
             ("h", None),
             ("5", None),
@@ -36,7 +30,7 @@ mod tests {
             ("-1h", None),
             ("99999999999999999999h", None),
         ] {
-            assert_eq!(of(text), seconds.map(Duration::from_secs), "{text}");
+            assert_eq!(parse(text), seconds.map(Duration::from_secs), "{text}");
         }
     }
 }

@@ -30,7 +30,7 @@ pub fn bytes(quantity: &Quantity) -> Option<u64> {
         .find(|c: char| !c.is_ascii_digit() && c != '.')
         .unwrap_or(text.len());
     let (number, suffix) = text.split_at(end);
-    let multiplier = multiplier(suffix)?;
+    let (numerator, denominator) = multiplier(suffix)?;
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits = format!("{whole}{fraction}");
     if digits.is_empty() || digits.len() > MAX_DIGITS || fraction.contains('.') {
@@ -38,8 +38,8 @@ pub fn bytes(quantity: &Quantity) -> Option<u64> {
     }
     let digits: u128 = digits.parse().ok()?;
     let scale = 10u128.pow(u32::try_from(fraction.len()).ok()?);
-    let product = digits.checked_mul(multiplier.0)?;
-    u64::try_from(product.div_ceil(scale.checked_mul(multiplier.1)?)).ok()
+    let product = digits.checked_mul(numerator)?;
+    u64::try_from(product.div_ceil(scale.checked_mul(denominator)?)).ok()
 }
 
 /// What a suffix multiplies with and divides by.
@@ -59,10 +59,11 @@ fn multiplier(suffix: &str) -> Option<(u128, u128)> {
 /// so that a status that shows it is not rewritten for every key.
 pub fn format_rounded(bytes: u64) -> String {
     const MI: u64 = 1 << 20;
-    let step = (bytes.max(1).ilog2().saturating_sub(4)).max(20);
-    let unit = 1u64 << step;
-    let up = bytes.div_ceil(unit).saturating_mul(unit);
-    format!("{}Mi", up / MI)
+    // Five significant bits, and at least whole MiB.
+    let shift = (bytes.max(1).ilog2().saturating_sub(4)).max(20);
+    let unit = 1u64 << shift;
+    let rounded = bytes.div_ceil(unit).saturating_mul(unit);
+    format!("{}Mi", rounded / MI)
 }
 
 #[cfg(test)]
@@ -70,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_bytes() {
+    fn parses_quantities_as_bytes() {
         let cases: &[(&str, Option<u64>)] = &[
             ("0", Some(0)),
             ("8Gi", Some(8 << 30)),
@@ -97,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_for_people_are_coarse() {
+    fn formatted_sizes_are_rounded_up() {
         for (bytes, expected) in [
             (0, "0Mi"),
             (1, "1Mi"),

@@ -64,19 +64,13 @@ fn items(schema: &Schema) -> Option<&Schema> {
 
 fn write_rows(page: &mut String, prefix: &str, parent: &Schema) {
     for (name, field) in properties(parent) {
+        let is_required = parent.required.iter().flatten().any(|other| other == name);
         let default = match &field.default {
             // The defaults of an object stand in the rows of its fields.
             Some(default) if !default.0.is_object() && !default.0.is_null() => {
                 format!("`{}`", default.0)
             }
-            _ if parent
-                .required
-                .iter()
-                .flatten()
-                .any(|required| required == name) =>
-            {
-                "required".to_owned()
-            }
+            _ if is_required => "required".to_owned(),
             _ => String::new(),
         };
         let description = field
@@ -89,6 +83,7 @@ fn write_rows(page: &mut String, prefix: &str, parent: &Schema) {
             "| `{prefix}{name}` | {} | {default} | {description} |\n",
             type_name(field)
         );
+
         if KUBERNETES_TYPES.contains(&name.as_str()) {
             continue;
         }
@@ -101,8 +96,9 @@ fn write_rows(page: &mut String, prefix: &str, parent: &Schema) {
 
 fn type_name(schema: &Schema) -> String {
     if let Some(values) = &schema.enum_ {
-        let values = values.iter().filter(|value| !value.0.is_null());
         let values: Vec<_> = values
+            .iter()
+            .filter(|value| !value.0.is_null())
             .map(|value| format!("`{}`", value.0).replace('"', ""))
             .collect();
         values.join(", ")

@@ -37,8 +37,8 @@ pub fn schema() -> Result<String, Unwritable> {
 
 fn spec_of_the_crd() -> Result<Value, Unwritable> {
     use kube::CustomResourceExt;
-    let crd = serde_json::to_value(EtcdCluster::crd());
-    let mut crd = crd.map_err(|error| Unwritable(error.to_string()))?;
+    let mut crd =
+        serde_json::to_value(EtcdCluster::crd()).map_err(|error| Unwritable(error.to_string()))?;
     let spec = crd
         .pointer_mut("/spec/versions/0/schema/openAPIV3Schema/properties/spec")
         .ok_or_else(|| Unwritable("it has no spec".into()))?;
@@ -113,30 +113,34 @@ fn values_schema(spec: &Value) -> Value {
     })
 }
 
-/// A CRD's schema as JSON Schema, in which an object has no other fields than those named: what
-/// the API server would drop without a word is refused.
+/// A CRD's schema as JSON Schema, in which objects have no additional properties. So helm refuses a field
+/// that the API server would silently drop.
 fn close_schema(schema: &Value) -> Value {
     let Value::Object(fields) = schema else {
         return schema.clone();
     };
+
     let mut out = Map::new();
     if fields.contains_key("x-kubernetes-int-or-string") {
         let forms =
             json!([{ "type": "string", "pattern": QUANTITY }, { "type": "number", "minimum": 0 }]);
         out.insert("anyOf".into(), forms);
     }
+
     for (name, value) in fields {
         match name.as_str() {
-            // The first paragraph; Kubernetes' own have pages.
+            // Only the first paragraph: the descriptions of Kubernetes' own types are pages long.
             "description" => {
                 let text = value.as_str().unwrap_or_default();
                 let first = text.split("\n\n").next().unwrap_or_default();
                 out.insert(name.clone(), first.into());
             }
             "properties" => {
-                let properties = value.as_object().into_iter().flatten();
-                let properties =
-                    properties.map(|(name, schema)| (name.clone(), close_schema(schema)));
+                let properties = value
+                    .as_object()
+                    .into_iter()
+                    .flatten()
+                    .map(|(name, schema)| (name.clone(), close_schema(schema)));
                 out.insert(name.clone(), Value::Object(properties.collect()));
             }
             "items" | "additionalProperties" => {
@@ -148,6 +152,7 @@ fn close_schema(schema: &Value) -> Value {
             _ => {}
         }
     }
+
     if out.contains_key("properties") && !out.contains_key("additionalProperties") {
         out.insert("additionalProperties".into(), false.into());
     }
@@ -170,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_closed_and_rules_of_the_server_left_out() {
+    fn schema_closes_objects_and_omits_server_rules() {
         let closed = close_schema(&json!({
             "type": "object",
             "description": "First.\n\nSecond.",

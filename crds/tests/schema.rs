@@ -1,5 +1,5 @@
-//! The schema as the API server will see it: the files are what the types say, defaults satisfy
-//! their own bounds, and the rules let through and refuse what they should.
+//! The schema as the API server sees it: the CRD files match the types, defaults are within their own bounds, and the
+//! CEL rules accept valid specs and refuse invalid ones.
 
 #![allow(clippy::unwrap_used)]
 
@@ -14,14 +14,14 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 #[test]
-fn the_files_are_what_the_types_say() {
+fn crd_files_are_up_to_date() {
     for manifest in manifests::all().unwrap() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("yaml")
             .join(manifest.file);
-        let there = fs::read_to_string(&path).unwrap_or_default();
+        let on_disk = fs::read_to_string(&path).unwrap_or_default();
         assert!(
-            there == manifest.yaml,
+            on_disk == manifest.yaml,
             "{} is out of date: cargo run -p crds --bin crdgen",
             path.display()
         );
@@ -53,7 +53,7 @@ fn refusals(cluster: &EtcdCluster) -> String {
 }
 
 #[test]
-fn what_may_be_created() {
+fn valid_specs_are_accepted() {
     for (name, spec) in [
         ("db", json!({})),
         ("db", json!({ "replicas": 1 })),
@@ -88,7 +88,7 @@ fn what_may_be_created() {
 }
 
 #[test]
-fn what_may_not_be_created() {
+fn invalid_specs_are_refused() {
     let argument = |name: &str| json!({ "name": name, "value": "x" });
     let mut cases = vec![
         ("db", json!({ "replicas": 2 }), "replicas is odd"),
@@ -161,7 +161,7 @@ fn what_may_not_be_created() {
 
 /// What people type, and what it would mean: 2 bytes, half a byte, 500 CPUs, a tag behind a tag.
 #[test]
-fn values_that_mean_something_else_are_refused_with_the_right_spelling() {
+fn misleading_values_are_refused_with_a_correction() {
     let sizes: [fn(&str) -> Value; 4] = [
         |size| json!({ "storage": { "size": size } }),
         |size| json!({ "etcd": { "quotaBackendBytes": size } }),
@@ -405,7 +405,7 @@ fn fields_with_a_default_are_never_null() {
 }
 
 #[test]
-fn what_may_be_changed() {
+fn updates_follow_the_transition_rules() {
     let old = json!({ "storage": { "size": "8Gi", "storageClassName": "fast" } });
     for (new, message) in [
         (
@@ -438,7 +438,7 @@ fn what_may_be_changed() {
 
 /// What is refused here is not refused later, when the operator makes objects of it.
 #[test]
-fn labels_and_networks_have_their_forms() {
+fn labels_and_cidrs_are_validated() {
     let crd = serde_json::to_value(EtcdCluster::crd()).unwrap();
     let spec = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties";
     let block = "items/properties/ipBlock/properties";
@@ -492,7 +492,7 @@ fn bounds(schema: &Value, above: Option<&Value>, path: &str, seen: &mut u32) {
 }
 
 #[test]
-fn the_scale_subresource_and_the_columns_are_there() {
+fn crd_has_scale_subresource_and_columns() {
     let crd = serde_json::to_value(EtcdCluster::crd()).unwrap();
     let version = &crd["spec"]["versions"][0];
     assert_eq!(
@@ -576,10 +576,8 @@ fn spec_in<T: DeserializeOwned>(cluster: &str, mut spec: Value) -> T {
 
 #[test]
 fn a_user_has_one_login_and_is_never_root() {
-    let (password, account) = (
-        json!({ "secretRef": { "name": "a" } }),
-        json!({ "name": "a" }),
-    );
+    let password = json!({ "secretRef": { "name": "a" } });
+    let account = json!({ "name": "a" });
     let long = "a".repeat(65);
     for (name, spec, words) in [
         (

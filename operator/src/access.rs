@@ -4,15 +4,11 @@
 //! objects of a cluster ([`workers`]), so two objects never race for a name. A cluster that has none of this has no
 //! worker, and costs no request.
 //!
-//! A pass observes ([`observe`]), plans for each object ([`plan`], [`settings`], [`restored`]; all pure), and executes
-//! the plans.
+//! A pass observes ([`observe`]), plans for each object ([`planner::access`]), and executes the plans.
 //! Nothing is written to etcd while it matches the specs: each change there invalidates etcd's signed tokens.
 
 pub mod observe;
-pub mod plan;
-pub mod restored;
-pub mod settings;
-pub mod store;
+pub mod session;
 pub mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,44 +25,56 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::Condition,
 };
 use kube::{Api, ResourceExt, api::Patch};
+use limiter::Rules;
+use mtls::issue::{CertificateRequest, Use};
+use planner::{
+    access::{
+        has_settings,
+        plan::{
+            Action, Decision, Managed, ObservedAccess, plan_role, plan_user, set_condition,
+            with_ready,
+        },
+        restored::{repeated_deletions, status_before_changes, status_when_applied},
+        settings::{ObservedSettings, SettingsPlan, Step, plan_settings},
+        store::Change,
+    },
+    desired::{Desired, certificates::secret_data, parse_object},
+    event::EventType,
+    message::ConditionReason,
+    metadata::ObjectVersion,
+    names::{ACCESS_FILES, ACCESS_FINALIZER},
+    observed::Observed,
+};
 use serde_json::json;
 use tracing::{info, warn};
 
 use crate::{
     Error,
-    act::{Executor, api_error, as_manager, merge_params, with_preconditions, within_lease},
-    desired::{Desired, parse_object},
-    etcd::Etcd,
-    events::Kind,
-    names::{ACCESS_FILES, ACCESS_FINALIZER},
-    observe::{Observed, Target, observe as observe_cluster},
-    pki::{
-        issue::{CertificateRequest, Use},
-        objects::secret_data,
+    act::{
+        Executor,
+        api::{api_error, as_manager, merge_params, with_preconditions, within_lease},
     },
-    plan::ConditionReason,
+    etcd::Etcd,
+    observe::observe as observe_cluster,
     reconcile::{Context, PassOutcome, object_reference},
 };
 
 use self::{
     observe::{Memory, cluster_of, list_managed, read_secrets, read_settings, read_store},
-    plan::{Action, Decision, Managed, Seen, plan_role, plan_user, set_condition, with_ready},
-    restored::{is_access_applied, repeated_deletions, status_before_changes, status_when_applied},
-    settings::{SettingsPlan, SettingsSeen, Step, plan_settings},
-    store::{Change, Connect, Session},
+    session::{Connect, Session},
 };
 
 /// The reasons of `AccessReady` that say only that etcd cannot be asked now.
-const UNREACHED: [&str; 2] = ["ClusterUnavailable", "ClusterPaused"];
+const UNREACHABLE_REASONS: [&str; 2] = ["ClusterUnavailable", "ClusterPaused"];
 
 /// One pass over the access objects of a cluster.
 struct Pass<'a, E, S> {
     context: &'a Context<E>,
-    seen: Seen,
+    access_state: ObservedAccess,
     /// The cluster, unless it is gone.
     observed: Option<Observed>,
     /// The members' settings, if the cluster has or had any.
-    settings: Option<SettingsSeen>,
+    settings: Option<ObservedSettings>,
     /// The connection on which the store was read.
     session: Option<S>,
 }
@@ -83,25 +91,31 @@ pub async fn run_pass<E: Etcd, C: Connect>(
 ) -> Result<PassOutcome, Error> {
     let pass = tokio::select! {
         biased;
-        () = context.ending.cancelled() => return Ok(PassOutcome::Waiting),
+        () = context.shutdown.cancelled() => return Ok(PassOutcome::Waiting),
         pass = Box::pin(Pass::observe(context, connector, cluster, memory)) => pass?,
     };
-    let seen = &pass.seen;
-    let access = seen.cluster.as_ref().and_then(|own| own.access.as_ref());
-    let has_objects = !seen.roles.is_empty() || !seen.users.is_empty();
+
+    let access_state = &pass.access_state;
+    let access = access_state
+        .cluster
+        .as_ref()
+        .and_then(|cluster| cluster.access.as_ref());
+    let has_objects = !access_state.roles.is_empty() || !access_state.users.is_empty();
     if !has_objects && pass.settings.is_none() && access.is_none() {
         return Ok(PassOutcome::Gone);
     }
     if let Some(outcome) = Box::pin(pass.prepare()).await? {
         return Ok(outcome);
     }
+
     let mut results = Vec::new();
-    for role in &seen.roles {
-        results.push(Box::pin(pass.execute(role, plan_role(seen, role))).await);
+    for role in &access_state.roles {
+        results.push(Box::pin(pass.execute(role, plan_role(access_state, role))).await);
     }
-    for user in &seen.users {
-        results.push(Box::pin(pass.execute(user, plan_user(seen, user))).await);
+    for user in &access_state.users {
+        results.push(Box::pin(pass.execute(user, plan_user(access_state, user))).await);
     }
+
     let has_progressed = |results: &[Result<bool, Error>]| {
         let progressed = |result: &Result<bool, Error>| match result {
             Ok(has_acted) => *has_acted,
@@ -114,23 +128,35 @@ pub async fn run_pass<E: Etcd, C: Connect>(
     if has_progressed(&results) {
         return Ok(PassOutcome::Again);
     }
-    results.into_iter().try_for_each(|done| done.map(drop))?;
+
+    results
+        .into_iter()
+        .try_for_each(|result| result.map(drop))?;
     if let Some(outcome) = Box::pin(pass.record_applied()).await? {
         return Ok(outcome);
     }
-    let waits = pass.observed.as_ref().is_some_and(|observed| {
+
+    let is_waiting = pass.observed.as_ref().is_some_and(|observed| {
         pass.session.is_none() && !observed.spec.paused && !observed.spec.hibernated
     });
-    Ok(if waits {
+    Ok(if is_waiting {
         PassOutcome::Waiting
     } else {
         PassOutcome::Resting
     })
 }
 
+/// The first rule in a file of limits that would never match, as the server's own parser finds it.
+pub fn find_unmatchable_limit(file: &str) -> Option<String> {
+    Rules::parse(file.as_bytes()).ok()?.find_unmatchable()
+}
+
 fn ready_condition<K: Managed>(object: &K) -> Option<&Condition> {
-    let mut conditions = object.common()?.conditions.iter();
-    conditions.find(|condition| condition.type_ == READY)
+    object
+        .common()?
+        .conditions
+        .iter()
+        .find(|condition| condition.type_ == READY)
 }
 
 /// The condition of an object whose action failed.
@@ -146,16 +172,19 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         key: (&str, &str),
         memory: &mut Memory,
     ) -> Result<Self, Error> {
-        let (client, now) = (&context.client, (context.clock)());
+        let client = &context.client;
+        let now = (context.clock)();
         let (roles, users) = tokio::try_join!(
             list_managed::<EtcdRole>(client, key),
             list_managed::<EtcdUser>(client, key)
         )?;
-        let observed = observe_cluster(client, &context.etcd, &context.settings, now, key, None);
-        let observed = observed.await?.filter(|observed| !observed.deleting);
+        let observed = observe_cluster(client, &context.etcd, &context.settings, now, key, None)
+            .await?
+            .filter(|observed| !observed.deleting);
+
         let mut pass = Self {
             context,
-            seen: Seen {
+            access_state: ObservedAccess {
                 now,
                 cluster: observed.as_ref().map(cluster_of),
                 roles,
@@ -167,19 +196,29 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
             settings: None,
             session: None,
         };
-        read_secrets(client, &mut pass.seen, memory).await?;
-        let (Some(observed), Some(mut cluster)) = (&pass.observed, pass.seen.cluster.take()) else {
+
+        read_secrets(client, &mut pass.access_state, memory).await?;
+        let (Some(observed), Some(mut cluster)) =
+            (&pass.observed, pass.access_state.cluster.take())
+        else {
             return Ok(pass);
         };
-        if workers::has_settings(&observed.spec, &observed.status) {
+        if has_settings(&observed.spec, &observed.status) {
             pass.settings = Some(read_settings(client, observed).await?);
         }
-        let read = read_store(connector, observed, (&mut pass.seen, &cluster), memory).await;
+
+        let read = read_store(
+            connector,
+            observed,
+            (&mut pass.access_state, &cluster),
+            memory,
+        )
+        .await;
         cluster.store = read.map(|(store, session)| {
             pass.session = Some(session);
             store
         });
-        pass.seen.cluster = Some(cluster);
+        pass.access_state.cluster = Some(cluster);
         Ok(pass)
     }
 
@@ -189,7 +228,7 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
             client: &context.client,
             etcd: &context.etcd,
             fence: &context.fence,
-            mint: &context.mint,
+            issue_certificate: &context.issue_certificate,
         }
     }
 
@@ -201,30 +240,33 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
     /// Records the names that are about to be deleted, and deletes those that a restore has brought back. Both come
     /// before the plans of the objects. Returns the outcome of the pass if it did either.
     async fn prepare(&self) -> Result<Option<PassOutcome>, Error> {
-        let Some(cluster) = &self.seen.cluster else {
+        let Some(cluster) = &self.access_state.cluster else {
             return Ok(None);
         };
-        let status = status_before_changes(&self.seen, cluster);
+        let status = status_before_changes(&self.access_state, cluster);
         if status != cluster.access {
             self.write_access_status(status).await?;
             return Ok(Some(PassOutcome::Again));
         }
-        let deletions = repeated_deletions(&self.seen, cluster);
+        let deletions = repeated_deletions(&self.access_state, cluster);
         if deletions.is_empty() {
             return Ok(None);
         }
         self.call(&deletions).await?;
         let deletions: Vec<String> = deletions.iter().map(Change::to_string).collect();
         let note = format!("done again after the restore: {}", deletions.join("; "));
-        self.publish(Kind::Normal, "DeletedAgain", &note).await?;
+        self.publish(EventType::Normal, "DeletedAgain", &note)
+            .await?;
         Ok(Some(PassOutcome::Again))
     }
 
     /// Records that a new or restored etcd cluster has the declared users and roles, and reports its other users. Returns
     /// the outcome of the pass if that was due.
     async fn record_applied(&self) -> Result<Option<PassOutcome>, Error> {
-        let cluster = self.seen.cluster.as_ref();
-        let Some(status) = cluster.and_then(|own| status_when_applied(&self.seen, own)) else {
+        let cluster = self.access_state.cluster.as_ref();
+        let Some(status) =
+            cluster.and_then(|cluster| status_when_applied(&self.access_state, cluster))
+        else {
             return Ok(None);
         };
         let undeclared = status.undeclared_users.join(", ");
@@ -233,7 +275,7 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
                 "the restored data have users without an EtcdUser, with the passwords and roles of that moment. Delete \
                  those that were revoked since: {undeclared}"
             );
-            self.publish(Kind::Warning, "UndeclaredUsers", &note)
+            self.publish(EventType::Warning, "UndeclaredUsers", &note)
                 .await?;
         }
         Ok(Some(PassOutcome::Again))
@@ -251,10 +293,10 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
     }
 
     /// Publishes an event about the cluster.
-    async fn publish(&self, kind: Kind, reason: &str, note: &str) -> Result<(), Error> {
-        let about = object_reference(&self.cluster()?.names);
+    async fn publish(&self, kind: EventType, reason: &str, note: &str) -> Result<(), Error> {
+        let regarding = object_reference(&self.cluster()?.names);
         self.context
-            .publish(&about, kind, (reason, "Apply"), note)
+            .publish(&regarding, kind, (reason, "Apply"), note)
             .await;
         Ok(())
     }
@@ -265,23 +307,29 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         if desired == *stored {
             return Ok(());
         }
-        let (action, api, name) = ("write the status", self.api(stored), stored.name_any());
+
+        let action = "write the status";
+        let api = self.api(stored);
+        let name = stored.name_any();
         let write = async {
             let written = api.replace_status(&name, &as_manager(), &desired).await;
             written.map_err(api_error(action))
         };
         let written = within_lease(&self.context.fence, action, write).await?;
+
         let before = ready_condition(stored).map(|before| before.reason.clone());
         *stored = written;
-        let is_expected = |reason: &str| reason == "Applying" || UNREACHED.contains(&reason);
+        let is_expected =
+            |reason: &str| reason == "Applying" || UNREACHABLE_REASONS.contains(&reason);
         if let Some(ready) = ready_condition(stored)
             && ready.status != "True"
             && before.as_ref() != Some(&ready.reason)
             && !is_expected(&ready.reason)
         {
-            let (about, content) = (stored.object_ref(&()), (&*ready.reason, "Observe"));
+            let regarding = stored.object_ref(&());
+            let content = (&*ready.reason, "Observe");
             self.context
-                .publish(&about, Kind::Warning, content, &ready.message)
+                .publish(&regarding, EventType::Warning, content, &ready.message)
                 .await;
         }
         Ok(())
@@ -293,12 +341,13 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         observed: &K,
         decision: Decision<K>,
     ) -> Result<bool, Error> {
-        if self.context.ending.is_cancelled() {
+        if self.context.shutdown.is_cancelled() {
             return Ok(false);
         }
+
         let mut stored = observed.clone();
         self.write_status(&mut stored, decision.object).await?;
-        let done = match decision.action {
+        let result = match decision.action {
             Action::Rest => return Ok(false),
             Action::AddFinalizer => self.set_finalizer(&stored, true).await,
             Action::RemoveFinalizer => self.set_finalizer(&stored, false).await,
@@ -308,26 +357,28 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
             },
             Action::Certify { secret, replaces } => self.certify(&stored, secret, replaces).await,
             Action::DeleteSecret(name, target) => {
-                let (executor, cluster) = (self.executor(), self.cluster()?);
-                let deleted = executor.delete::<Secret>("Secret", cluster, &name, &target);
+                let executor = self.executor();
+                let cluster = self.cluster()?;
+                let deleted = executor.delete::<Secret>(cluster, &name, &target);
                 deleted.await.map(drop)
             }
         };
-        if let Err(error) = &done
+
+        if let Err(error) = &result
             && !error.is_conflict()
         {
             warn!(kind = %K::kind(&()), name = stored.name_any(), %error, "failed to apply");
-            let failed = with_ready(stored.clone(), failure(error), self.seen.now);
+            let failed = with_ready(stored.clone(), failure(error), self.access_state.now);
             self.write_status(&mut stored, failed).await?;
         }
-        done.map(|()| true)
+        result.map(|()| true)
     }
 
     /// The cluster. No plan needs it once it is gone.
     fn cluster(&self) -> Result<&Observed, Error> {
         self.observed.as_ref().ok_or_else(|| Error::Etcd {
             action: "reach the cluster".to_owned(),
-            answer: "it does not exist".to_owned(),
+            response: "it does not exist".to_owned(),
         })
     }
 
@@ -336,8 +387,13 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         finalizers.retain(|finalizer| finalizer != ACCESS_FINALIZER);
         finalizers.extend(is_set.then(|| ACCESS_FINALIZER.to_owned()));
         let change = json!({ "metadata": { "finalizers": finalizers } });
-        let change = Patch::Merge(with_preconditions(&Target::of(object.meta()), change));
-        let (action, api, name) = ("change the finalizers", self.api(object), object.name_any());
+        let change = Patch::Merge(with_preconditions(
+            &ObjectVersion::of(object.meta()),
+            change,
+        ));
+        let action = "change the finalizers";
+        let api = self.api(object);
+        let name = object.name_any();
         let patch = async {
             let patched = api.patch(&name, &merge_params(), &change).await;
             patched.map(drop).map_err(api_error(action))
@@ -350,13 +406,13 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         for change in changes {
             let action = change.to_string();
             let call = async {
-                let done = match &self.session {
+                let result = match &self.session {
                     Some(session) => session.change(change).await,
                     None => Err("no member is reachable".to_owned()),
                 };
-                done.map_err(|answer| Error::Etcd {
+                result.map_err(|response| Error::Etcd {
                     action: action.clone(),
-                    answer,
+                    response,
                 })
             };
             within_lease(&self.context.fence, &action, call).await?;
@@ -372,9 +428,10 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         if !changes.is_empty() {
             let changes: Vec<String> = changes.iter().map(Change::to_string).collect();
             let note = format!("done in etcd: {}", changes.join("; "));
-            let (about, content) = (object.object_ref(&()), ("Changed", "Apply"));
+            let regarding = object.object_ref(&());
+            let content = ("Changed", "Apply");
             self.context
-                .publish(&about, Kind::Normal, content, &note)
+                .publish(&regarding, EventType::Normal, content, &note)
                 .await;
         }
         Ok(())
@@ -385,26 +442,32 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         &self,
         user: &K,
         secret: String,
-        replaces: Option<Target>,
+        replaces: Option<ObjectVersion>,
     ) -> Result<(), Error> {
-        let signer = self.seen.cluster.as_ref();
-        let signer = signer.and_then(|cluster| cluster.signer.as_ref());
+        let signer = self
+            .access_state
+            .cluster
+            .as_ref()
+            .and_then(|cluster| cluster.signer.as_ref());
         let (Some(signer), Some(name)) = (signer, user.recorded_name()) else {
             return Err(Error::Certificate("no CA can sign it".to_owned()));
         };
+
         let request = CertificateRequest::Leaf {
             issuer: &signer.issuer,
             name,
             hosts: &BTreeSet::new(),
             r#use: Use::Client,
         };
-        let issued = (self.context.mint)(request, self.seen.now)?;
+        let issued = (self.context.issue_certificate)(request, self.access_state.now)?;
         let data = secret_data(&BTreeMap::from([
             ("ca.crt".to_owned(), signer.trusted.clone()),
             ("tls.crt".to_owned(), issued.certificate),
             ("tls.key".to_owned(), issued.key),
         ]));
-        let (executor, cluster) = (self.executor(), self.cluster()?);
+
+        let executor = self.executor();
+        let cluster = self.cluster()?;
         if let Some(target) = replaces {
             let change = with_preconditions(&target, json!({ "data": data }));
             let renewed =
@@ -418,7 +481,7 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
             });
             let secret = json!({ "metadata": metadata, "type": "kubernetes.io/tls", "data": data });
             let secret: Secret = parse_object("the Secret of the user", secret)?;
-            executor.create("Secret", cluster, secret).await?;
+            executor.create(cluster, secret).await?;
         }
         info!(user = name, secret, "issued a certificate");
         Ok(())
@@ -427,7 +490,7 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
     /// Executes the plan for `spec.auth`. Authentication is enabled only after the users and roles are in etcd, so that
     /// their clients keep their access. Returns whether another pass has more to see.
     async fn apply_settings(&self, are_users_settled: bool) -> Result<bool, Error> {
-        let (Some(cluster), Some(settings)) = (&self.seen.cluster, &self.settings) else {
+        let (Some(cluster), Some(settings)) = (&self.access_state.cluster, &self.settings) else {
             return Ok(false);
         };
         let observed = self.cluster()?;
@@ -435,7 +498,8 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
             step,
             mut changes,
             condition,
-        } = plan_settings(cluster, settings);
+        } = plan_settings(cluster, settings, find_unmatchable_limit);
+
         if observed.spec.paused {
             return self.report(observed, condition).await;
         }
@@ -443,30 +507,33 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         if step.is_none() && changes.is_empty() {
             return self.report(observed, condition).await;
         }
-        let done = async {
+
+        let result = async {
             if let Some(step) = &step {
                 self.write_settings(observed, step).await?;
             }
             self.call(&changes).await
         };
-        if let Err(error) = done.await {
+        if let Err(error) = result.await {
             if !error.is_conflict() {
                 self.report(observed, Some(failure(&error))).await?;
             }
             return Err(error);
         }
+
         let (reason, note) = match changes.last() {
             Some(Change::Enable) => ("AuthenticationEnabled", "authentication is enabled"),
             Some(Change::Disable) => ("AuthenticationOff", "authentication is disabled"),
             _ => return Ok(true),
         };
-        self.publish(Kind::Normal, reason, note).await?;
+        self.publish(EventType::Normal, reason, note).await?;
         Ok(true)
     }
 
     async fn write_settings(&self, cluster: &Observed, step: &Step) -> Result<(), Error> {
-        let (executor, name) = (self.executor(), cluster.names.access_config_map());
-        let done = match step {
+        let executor = self.executor();
+        let name = cluster.names.access_config_map();
+        let result = match step {
             Step::WriteMap { files, replaces } => {
                 let desired = Desired {
                     names: &cluster.names,
@@ -477,30 +544,32 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
                     settings: &cluster.settings,
                 };
                 let metadata = desired.metadata(name, &cluster.names.labels());
-                let map = json!({ "metadata": metadata, "data": files });
-                let mut map: ConfigMap = parse_object("the ConfigMap of issuers and limits", map)?;
+                let config_map = json!({ "metadata": metadata, "data": files });
+                let mut config_map: ConfigMap =
+                    parse_object("the ConfigMap of issuers and limits", config_map)?;
                 match replaces {
-                    None => executor.create("ConfigMap", cluster, map).await,
+                    None => executor.create(cluster, config_map).await,
                     Some(target) => {
-                        map.metadata.uid = Some(target.uid.clone());
-                        map.metadata.resource_version = Some(target.resource_version.clone());
+                        config_map.metadata.uid = Some(target.uid.clone());
+                        config_map.metadata.resource_version =
+                            Some(target.resource_version.clone());
                         let action = "write the ConfigMap of issuers and limits";
-                        executor.replace(action, cluster, &map).await
+                        executor.replace(action, cluster, &config_map).await
                     }
                 }
             }
             Step::DeleteMap(target) => {
-                let deleted = executor.delete::<ConfigMap>("ConfigMap", cluster, &name, target);
+                let deleted = executor.delete::<ConfigMap>(cluster, &name, target);
                 deleted.await
             }
             Step::Announce { pod, uid, hash } => {
-                let notes = json!({ ACCESS_FILES: hash });
-                let change = json!({ "metadata": { "uid": uid, "annotations": notes } });
+                let annotations = json!({ ACCESS_FILES: hash });
+                let change = json!({ "metadata": { "uid": uid, "annotations": annotations } });
                 let annotated = executor.merge::<Pod>("annotate the pod", cluster, pod, change);
                 annotated.await
             }
         };
-        done.map(drop)
+        result.map(drop)
     }
 
     /// Writes the condition `AccessReady` if it differs. Returns false, because no pass depends on it.
@@ -516,9 +585,10 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         });
         match state {
             // An outage changes nothing about authentication, and other conditions report it.
-            Some((_, because)) if was_true && UNREACHED.contains(&because.reason) => {}
+            Some((_, cause)) if was_true && UNREACHABLE_REASONS.contains(&cause.reason) => {}
             Some(state) => {
-                let (generation, now) = (cluster.generation, self.seen.now);
+                let generation = cluster.generation;
+                let now = self.access_state.now;
                 set_condition(&mut status.conditions, ACCESS_READY, state, generation, now);
             }
             None => status.conditions.retain(|old| old.type_ != ACCESS_READY),
@@ -528,25 +598,4 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         }
         Ok(false)
     }
-}
-
-/// Whether the members' reconciliation must not report the cluster as ready yet, and why.
-pub(crate) fn pending_access(cluster: &Observed) -> Option<ConditionReason> {
-    let access = cluster.status.access.as_ref();
-    let was_applied = access.is_some_and(|access| access.cluster_id.is_some());
-    if was_applied && !is_access_applied(cluster, cluster.status.cluster_id.as_ref()) {
-        let message = "users and roles are not applied to the restored data yet: see the conditions of the EtcdUsers \
-                       and EtcdRoles";
-        return Some(ConditionReason::new("AccessNotReady", message));
-    }
-    if cluster.spec.auth.is_none() && !cluster.spec.needs_access_files() {
-        return None;
-    }
-    let message = match cluster.status.condition(ACCESS_READY) {
-        Some(ready) if ready.status == "True" && ready.reason != "NotManaged" => return None,
-        Some(ready) if ready.reason == "ClusterPaused" => return None,
-        Some(ready) if ready.status != "True" => &ready.message,
-        _ => "spec.auth and spec.clientLimits are not applied yet",
-    };
-    Some(ConditionReason::new("AccessNotReady", message))
 }

@@ -8,7 +8,7 @@ use kube::{
     Api, Client, ResourceExt,
     runtime::{
         WatchStreamExt,
-        watcher::{self, Event, watcher},
+        watcher::{self, Event},
     },
 };
 
@@ -17,19 +17,19 @@ use kube::{
 pub fn watch_cordons(client: Client) -> impl Stream<Item = ()> + Send + 'static {
     let cordoned = watcher::Config::default().fields("spec.unschedulable=true");
     let events = watcher(Api::<Node>::all(client), cordoned).default_backoff();
-    let mut known = BTreeSet::new();
+    let mut cordoned_nodes = BTreeSet::new();
     events.filter_map(move |event| {
-        let new = event.is_ok_and(|event| is_new(&mut known, event));
+        let new = event.is_ok_and(|event| is_new(&mut cordoned_nodes, event));
         ready(new.then_some(()))
     })
 }
 
 /// Whether an event is the first one for a cordoned node.
-fn is_new(known: &mut BTreeSet<String>, event: Event<Node>) -> bool {
+fn is_new(cordoned_nodes: &mut BTreeSet<String>, event: Event<Node>) -> bool {
     match event {
-        Event::Apply(node) | Event::InitApply(node) => known.insert(node.name_any()),
+        Event::Apply(node) | Event::InitApply(node) => cordoned_nodes.insert(node.name_any()),
         Event::Delete(node) => {
-            known.remove(&node.name_any());
+            cordoned_nodes.remove(&node.name_any());
             false
         }
         Event::Init | Event::InitDone => false,
@@ -42,17 +42,17 @@ mod tests {
 
     #[test]
     fn each_cordon_counts_once() {
-        let mut known = BTreeSet::new();
+        let mut cordoned_nodes = BTreeSet::new();
         let node = || {
             let mut node = Node::default();
             node.metadata.name = Some("a".into());
             node
         };
-        assert!(!is_new(&mut known, Event::Init));
-        assert!(is_new(&mut known, Event::InitApply(node())));
+        assert!(!is_new(&mut cordoned_nodes, Event::Init));
+        assert!(is_new(&mut cordoned_nodes, Event::InitApply(node())));
         // The kubelet keeps updating the node's status.
-        assert!(!is_new(&mut known, Event::Apply(node())));
-        assert!(!is_new(&mut known, Event::Delete(node())));
-        assert!(is_new(&mut known, Event::Apply(node())));
+        assert!(!is_new(&mut cordoned_nodes, Event::Apply(node())));
+        assert!(!is_new(&mut cordoned_nodes, Event::Delete(node())));
+        assert!(is_new(&mut cordoned_nodes, Event::Apply(node())));
     }
 }

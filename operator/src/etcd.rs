@@ -1,7 +1,6 @@
 //! The operator's calls to etcd members: the trait [`Etcd`] and its gRPC implementation.
 
 use std::{
-    collections::BTreeMap,
     future::Future,
     task::{self, Poll},
     time::Duration,
@@ -10,6 +9,15 @@ use std::{
 use contract::{backup::Report, clients::Client};
 use futures::future::join_all;
 use http::{Request, Response};
+use mtls::connect::{ConnectionSettings, Dialer, Ports};
+use planner::{
+    etcd::{
+        Alarm, AlarmKind, Entry, Hash, Hashes, LAST_ENTRY, Member, SnapshotRoom, StatusReport,
+        USER_EMPTY,
+    },
+    pki::PresentedCertificates,
+    versions,
+};
 use proto::etcdserverpb::{
     AlarmRequest, AlarmType, AuthStatusRequest, CompactionRequest, DefragmentRequest,
     DowngradeRequest, HashKvRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
@@ -24,14 +32,7 @@ use tonic::{
 };
 use tower::Service;
 
-use crate::{
-    pki::{
-        PresentedCertificates,
-        connect::{ConnectionSettings, Dialer, Ports},
-    },
-    slow::SlowCalls,
-    versions,
-};
+use crate::slow::SlowCalls;
 
 /// Timeout of a read-only call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,138 +42,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Timeout for hashing all keys of a member.
 const HASH_TIMEOUT: Duration = Duration::from_secs(1800);
-/// Metadata key in Cairn's status response: the last log entry (`server/frontend/api/src/maintenance.rs`).
-pub const LAST_ENTRY: &str = "cairn-last-entry";
 /// Metadata key in Cairn's status response: free disk space and the space that a snapshot needs, in bytes.
 const SNAPSHOT_ROOM: &str = "cairn-snapshot-room";
-
-/// A member's response to a status request.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StatusReport {
-    /// The ID of its cluster.
-    pub cluster_id: u64,
-    /// Its own ID.
-    pub member_id: u64,
-    /// The leader's ID; 0 when it knows none.
-    pub leader: u64,
-    /// The etcd version that it reports.
-    pub version: String,
-    /// The size of its database, in bytes.
-    pub db_size: u64,
-    /// The bytes in use. Defragmentation reclaims the rest.
-    pub db_in_use: u64,
-    /// The database size at which it refuses writes, in bytes; 0 if it does not report one.
-    pub db_quota: u64,
-    /// The store's revision.
-    pub revision: i64,
-    /// Whether it is a learner.
-    pub learner: bool,
-    /// Index of the last entry in its log that it knows to be committed.
-    pub raft_index: u64,
-    /// Its term.
-    pub raft_term: u64,
-    /// The last entry of its log, committed or not. etcd and older Cairn versions do not report it.
-    pub last_entry: Option<Entry>,
-    /// Space for a snapshot on its disk. Members that do not report it neither send nor take engine files as snapshots.
-    pub snapshot_room: Option<SnapshotRoom>,
-    /// The errors that it reports.
-    pub errors: Vec<String>,
-    /// The storage version of its database, if it reports one.
-    pub storage: Option<versions::Number>,
-    /// The target version of an enabled downgrade.
-    pub downgrade_target: Option<versions::Number>,
-}
-
-/// An entry of a member's log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Entry {
-    /// Its term.
-    pub term: u64,
-    /// Its index.
-    pub index: u64,
-}
-
-impl Entry {
-    /// Parses the form `term/index`.
-    fn read(text: &str) -> Option<Self> {
-        let (term, index) = text.split_once('/')?;
-        Some(Self {
-            term: term.parse().ok()?,
-            index: index.parse().ok()?,
-        })
-    }
-}
-
-/// Space on a member's disk for a snapshot of another member, in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SnapshotRoom {
-    /// Free space.
-    pub free: u64,
-    /// Free space that the member needs.
-    pub needed: u64,
-}
-
-impl SnapshotRoom {
-    /// Parses the form `12884901888/9663676416`.
-    fn read(text: &str) -> Option<Self> {
-        let (free, needed) = text.split_once('/')?;
-        Some(Self {
-            free: free.parse().ok()?,
-            needed: needed.parse().ok()?,
-        })
-    }
-}
-
-/// An entry of etcd's member list.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Member {
-    /// etcd's ID.
-    pub id: u64,
-    /// Empty until it has started for the first time.
-    pub name: String,
-    /// Where other members reach it.
-    pub peer_urls: Vec<String>,
-    /// Whether it is a learner.
-    pub learner: bool,
-}
-
-/// Part of the error in a member's status while an alarm is active.
-pub const ALARM: &str = "alarm:";
-
-/// etcd's error for a request without a user while authentication is enabled.
-pub const USER_EMPTY: &str = "user name is empty";
-
-/// An active alarm. While one is active, all members of the cluster refuse writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Alarm {
-    /// Its type.
-    pub kind: AlarmKind,
-    /// etcd's ID of the affected member; 0 if that could not be determined.
-    pub member: u64,
-}
-
-/// The type of an alarm.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum AlarmKind {
-    /// A database has reached its quota, or a disk is nearly full.
-    NoSpace,
-    /// A member's keys differ from those of the others.
-    Corrupt,
-}
-
-/// The hash of a member's keys. Members of one cluster have equal hashes for equal revisions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Hash {
-    /// The revision that was hashed.
-    pub revision: i64,
-    /// The compaction revision.
-    pub compacted: i64,
-    /// The hash.
-    pub hash: u32,
-}
-
-/// Hashes of members' keys, by member address.
-pub type Hashes = BTreeMap<String, Hash>;
 
 /// The result of a mutating call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -186,7 +57,7 @@ pub enum CallOutcome {
 /// A client for etcd members. Addresses are pod IPs.
 pub trait Etcd: Send + Sync + Sized + 'static {
     /// Returns a client with the connection settings of one cluster.
-    fn for_cluster(&self, reach: &ConnectionSettings) -> Self;
+    fn for_cluster(&self, settings: &ConnectionSettings) -> Self;
     /// Fetches hashes of the certificates that a member presents and of its CA bundles. `limit` applies to each port.
     fn fetch_certificates(
         &self,
@@ -345,11 +216,11 @@ impl Grpc {
     /// Connects to one member of the cluster with these settings, for several calls. `limit` applies to each.
     pub(crate) async fn open(
         &self,
-        reach: &ConnectionSettings,
+        settings: &ConnectionSettings,
         address: &str,
         limit: Duration,
     ) -> Result<Traced, String> {
-        let dialer = self.dialer.for_cluster(reach);
+        let dialer = self.dialer.for_cluster(settings);
         Ok(Traced {
             channel: dialer.channel(address, limit).await?,
             address: address.to_owned(),
@@ -367,48 +238,51 @@ impl Grpc {
         F: Fn(Traced) -> Fut,
         Fut: Future<Output = Result<T, tonic::Status>>,
     {
-        let mut failed = "no member is reachable".to_owned();
+        let mut last_error = "no member is reachable".to_owned();
         for address in addresses {
-            let asked = async {
+            let attempt = async {
                 let channel = self.dialer.channel(address, limit).await?;
-                let answer = call(Traced {
+                let response = call(Traced {
                     channel,
                     address: address.clone(),
-                });
-                let answer = answer.await;
-                answer.map_err(|status| format!("{address}: {}", status.message()))
+                })
+                .await;
+                response.map_err(|status| format!("{address}: {}", status.message()))
             };
-            match tokio::time::timeout(limit, asked).await {
-                Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(error)) => failed = error,
-                Err(_) => failed = format!("{address}: no answer in time"),
+            match tokio::time::timeout(limit, attempt).await {
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(error)) => last_error = error,
+                Err(_) => last_error = format!("{address}: no answer in time"),
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 
     async fn hash(&self, address: String) -> Option<(String, Hash)> {
         let addresses = [address];
-        let answer = self.first(&addresses, HASH_TIMEOUT, |channel| async {
-            MaintenanceClient::new(channel)
-                .hash_kv(HashKvRequest::default())
-                .await
-        });
-        let answer = answer.await.ok()?.into_inner();
+        let response = self
+            .first(&addresses, HASH_TIMEOUT, |channel| async {
+                MaintenanceClient::new(channel)
+                    .hash_kv(HashKvRequest::default())
+                    .await
+            })
+            .await
+            .ok()?
+            .into_inner();
         let [address] = addresses;
         let hash = Hash {
-            revision: answer.hash_revision,
-            compacted: answer.compact_revision,
-            hash: answer.hash,
+            revision: response.hash_revision,
+            compacted: response.compact_revision,
+            hash: response.hash,
         };
         Some((address, hash))
     }
 }
 
 impl Etcd for Grpc {
-    fn for_cluster(&self, reach: &ConnectionSettings) -> Self {
+    fn for_cluster(&self, settings: &ConnectionSettings) -> Self {
         Self {
-            dialer: self.dialer.for_cluster(reach),
+            dialer: self.dialer.for_cluster(settings),
             defragmentations: self.defragmentations.clone(),
             hash_calls: self.hash_calls.clone(),
         }
@@ -436,34 +310,36 @@ impl Etcd for Grpc {
 
     async fn status(&self, address: &str, limit: Duration) -> Result<StatusReport, String> {
         let addresses = [address.to_owned()];
-        let answer = self.first(&addresses, limit, |channel| async {
-            MaintenanceClient::new(channel)
-                .status(StatusRequest::default())
-                .await
-        });
-        let answer = answer.await?;
-        let metadata = |key: &str| answer.metadata().get(key)?.to_str().ok();
+        let response = self
+            .first(&addresses, limit, |channel| async {
+                MaintenanceClient::new(channel)
+                    .status(StatusRequest::default())
+                    .await
+            })
+            .await?;
+        let metadata = |key: &str| response.metadata().get(key)?.to_str().ok();
         let last_entry = metadata(LAST_ENTRY).and_then(Entry::read);
         let snapshot_room = metadata(SNAPSHOT_ROOM).and_then(SnapshotRoom::read);
-        let answer = answer.into_inner();
-        let header = answer.header.unwrap_or_default();
+        let response = response.into_inner();
+        let header = response.header.unwrap_or_default();
+
         Ok(StatusReport {
             cluster_id: header.cluster_id,
             member_id: header.member_id,
-            leader: answer.leader,
-            version: answer.version,
-            db_size: u64::try_from(answer.db_size).unwrap_or_default(),
-            db_in_use: u64::try_from(answer.db_size_in_use).unwrap_or_default(),
-            db_quota: u64::try_from(answer.db_size_quota).unwrap_or_default(),
+            leader: response.leader,
+            version: response.version,
+            db_size: u64::try_from(response.db_size).unwrap_or_default(),
+            db_in_use: u64::try_from(response.db_size_in_use).unwrap_or_default(),
+            db_quota: u64::try_from(response.db_size_quota).unwrap_or_default(),
             revision: header.revision,
-            learner: answer.is_learner,
-            raft_index: answer.raft_index,
-            raft_term: answer.raft_term,
+            learner: response.is_learner,
+            raft_index: response.raft_index,
+            raft_term: response.raft_term,
             last_entry,
             snapshot_room,
-            errors: answer.errors,
-            storage: versions::parse_version(&answer.storage_version),
-            downgrade_target: answer
+            errors: response.errors,
+            storage: versions::parse_version(&response.storage_version),
+            downgrade_target: response
                 .downgrade_info
                 .filter(|info| info.enabled)
                 .and_then(|info| versions::parse_version(&info.target_version)),
@@ -471,28 +347,32 @@ impl Etcd for Grpc {
     }
 
     async fn members(&self, addresses: &[String]) -> Result<Vec<Member>, String> {
-        let answer = self.first(addresses, CALL_TIMEOUT, |channel| async {
+        let response = self.first(addresses, CALL_TIMEOUT, |channel| async {
             let request = MemberListRequest { linearizable: true };
             ClusterClient::new(channel).member_list(request).await
         });
-        let members = answer.await?.into_inner().members.into_iter();
-        let members = members.map(|member| Member {
-            id: member.id,
-            name: member.name,
-            peer_urls: member.peer_ur_ls,
-            learner: member.is_learner,
-        });
+        let members = response
+            .await?
+            .into_inner()
+            .members
+            .into_iter()
+            .map(|member| Member {
+                id: member.id,
+                name: member.name,
+                peer_urls: member.peer_ur_ls,
+                learner: member.is_learner,
+            });
         Ok(members.collect())
     }
 
     async fn is_auth_enabled(&self, addresses: &[String]) -> Result<bool, String> {
-        let answer = self.first(addresses, CALL_TIMEOUT, |channel| async {
+        let response = self.first(addresses, CALL_TIMEOUT, |channel| async {
             AuthClient::new(channel)
                 .auth_status(AuthStatusRequest::default())
                 .await
         });
-        match answer.await {
-            Ok(answer) => Ok(answer.into_inner().enabled),
+        match response.await {
+            Ok(response) => Ok(response.into_inner().enabled),
             // These errors occur only when authentication is enabled.
             Err(error) if [USER_EMPTY, DENIED].iter().any(|text| error.contains(text)) => Ok(true),
             Err(error) => Err(error),
@@ -504,27 +384,31 @@ impl Etcd for Grpc {
         addresses: &[String],
         peer_url: &str,
     ) -> Result<CallOutcome, String> {
-        let added = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
-            let request = MemberAddRequest {
-                peer_ur_ls: vec![peer_url.to_owned()],
-                is_learner: true,
-            };
-            ClusterClient::new(channel).member_add(request).await
-        });
-        let added = added.await.map(|_| ());
-        let known = ["Peer URLs already exist"];
-        classify_result(added, &known)
+        let added = self
+            .first(addresses, CHANGE_TIMEOUT, |channel| async move {
+                let request = MemberAddRequest {
+                    peer_ur_ls: vec![peer_url.to_owned()],
+                    is_learner: true,
+                };
+                ClusterClient::new(channel).member_add(request).await
+            })
+            .await
+            .map(|_| ());
+        let already_done = ["Peer URLs already exist"];
+        classify_result(added, &already_done)
     }
 
     async fn promote(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
-        let promoted = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
-            ClusterClient::new(channel)
-                .member_promote(MemberPromoteRequest { id })
-                .await
-        });
-        let promoted = promoted.await.map(|_| ());
-        let known = ["can only promote a learner member"];
-        classify_result(promoted, &known)
+        let promoted = self
+            .first(addresses, CHANGE_TIMEOUT, |channel| async move {
+                ClusterClient::new(channel)
+                    .member_promote(MemberPromoteRequest { id })
+                    .await
+            })
+            .await
+            .map(|_| ());
+        let already_done = ["can only promote a learner member"];
+        classify_result(promoted, &already_done)
     }
 
     async fn update_peer_url(
@@ -544,12 +428,14 @@ impl Etcd for Grpc {
     }
 
     async fn remove(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
-        let removed = self.first(addresses, CHANGE_TIMEOUT, |channel| async move {
-            ClusterClient::new(channel)
-                .member_remove(MemberRemoveRequest { id })
-                .await
-        });
-        let removed = removed.await.map(|_| ());
+        let removed = self
+            .first(addresses, CHANGE_TIMEOUT, |channel| async move {
+                ClusterClient::new(channel)
+                    .member_remove(MemberRemoveRequest { id })
+                    .await
+            })
+            .await
+            .map(|_| ());
         classify_result(removed, &["member not found"])
     }
 
@@ -567,13 +453,13 @@ impl Etcd for Grpc {
     }
 
     async fn alarms(&self, addresses: &[String]) -> Result<Vec<Alarm>, String> {
-        let answer = self.first(addresses, CALL_TIMEOUT, |channel| async {
+        let response = self.first(addresses, CALL_TIMEOUT, |channel| async {
             MaintenanceClient::new(channel)
                 .alarm(AlarmRequest::default())
                 .await
         });
-        let standing = answer.await?.into_inner().alarms.into_iter();
-        let known = standing.filter_map(|alarm| {
+        let active = response.await?.into_inner().alarms.into_iter();
+        let alarms = active.filter_map(|alarm| {
             let kind = match AlarmType::try_from(alarm.alarm) {
                 Ok(AlarmType::Nospace) => AlarmKind::NoSpace,
                 Ok(AlarmType::Corrupt) => AlarmKind::Corrupt,
@@ -582,7 +468,7 @@ impl Etcd for Grpc {
             let member = alarm.member_id;
             Some(Alarm { kind, member })
         });
-        Ok(known.collect())
+        Ok(alarms.collect())
     }
 
     async fn disarm(&self, addresses: &[String], alarm: Alarm) -> Result<CallOutcome, String> {
@@ -654,9 +540,10 @@ impl Etcd for Grpc {
     }
 
     async fn defragment(&self, address: &str) -> Result<CallOutcome, String> {
-        let (own, addresses) = (self.clone(), [address.to_owned()]);
+        let client = self.clone();
+        let addresses = [address.to_owned()];
         let call = || async move {
-            let done = own.first(&addresses, DEFRAGMENT_TIMEOUT, |channel| async {
+            let done = client.first(&addresses, DEFRAGMENT_TIMEOUT, |channel| async {
                 MaintenanceClient::new(channel)
                     .defragment(DefragmentRequest {})
                     .await
@@ -672,10 +559,11 @@ impl Etcd for Grpc {
         addresses: &[String],
         alarms: &[Alarm],
     ) -> Result<Option<Hashes>, String> {
-        let (own, all) = (self.clone(), addresses.to_vec());
+        let client = self.clone();
+        let members = addresses.to_vec();
         // One call for all members, because hashes can be compared only when all are available together.
         let call = || async move {
-            let hashes = all.into_iter().map(|address| own.hash(address));
+            let hashes = members.into_iter().map(|address| client.hash(address));
             Ok(join_all(hashes).await.into_iter().flatten().collect())
         };
         let name = format!("{addresses:?} {alarms:?}");
@@ -718,14 +606,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_that_are_answers() {
+    fn expected_errors_map_to_outcomes() {
         let classify = |text: &str| classify_result(Err(text.into()), &["Peer URLs already exist"]);
         assert_eq!(
             classify("etcdserver: Peer URLs already exists"),
             Ok(CallOutcome::Done)
         );
-        let behind = "etcdserver: can only promote a learner member which is in sync with leader";
-        assert_eq!(classify(behind), Ok(CallOutcome::NotYet));
+        let lagging = "etcdserver: can only promote a learner member which is in sync with leader";
+        assert_eq!(classify(lagging), Ok(CallOutcome::NotYet));
         assert_eq!(
             classify("etcdserver: unhealthy cluster"),
             Ok(CallOutcome::NotYet)

@@ -15,29 +15,21 @@ use kube::{
     api::{Patch, PatchParams, PostParams},
 };
 use parking_lot::Mutex;
+use planner::event::EventType;
 use serde_json::json;
 
-use crate::act::MANAGER;
+use crate::act::api::MANAGER;
 
 /// An event that repeats within this time increments the count of the series instead of creating an object.
 const SERIES: Duration = Duration::from_secs(360);
 /// Maximum length of a note that Kubernetes accepts, in bytes.
 const MAX_NOTE_BYTES: usize = 1000;
 
-/// The type of an event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
-    /// Normal operation.
-    Normal,
-    /// May need attention.
-    Warning,
-}
-
 /// The content of an event.
 #[derive(Clone, Copy, Debug)]
 pub struct EventContent<'a> {
     /// Its type.
-    pub kind: Kind,
+    pub kind: EventType,
     /// The reason, in one word.
     pub reason: &'a str,
     /// What the operator did, in one word.
@@ -88,15 +80,17 @@ impl Events {
         let key = (uid, content.reason.to_owned(), note.to_owned());
         let namespace = regarding.namespace.clone().unwrap_or_default();
         let events: Api<Event> = Api::namespaced(self.client.clone(), &namespace);
+
         if let Some((name, count)) = self.count(&key, now) {
             let series = json!({ "count": count, "lastObservedTime": MicroTime(now) });
-            let again = Patch::Merge(json!({ "series": series }));
-            match events.patch(&name, &PatchParams::default(), &again).await {
+            let patch = Patch::Merge(json!({ "series": series }));
+            match events.patch(&name, &PatchParams::default(), &patch).await {
                 // It was deleted meanwhile.
                 Err(kube::Error::Api(status)) if status.is_not_found() => {}
-                answer => return answer.map(drop),
+                response => return response.map(drop),
             }
         }
+
         let cluster = regarding.name.as_deref().unwrap_or_default();
         let name = format!("{cluster}.{:x}", now.as_nanosecond());
         let event = Event {
@@ -115,22 +109,25 @@ impl Events {
             type_: Some(format!("{:?}", content.kind)),
             ..Event::default()
         };
+
         events.create(&PostParams::default(), &event).await?;
-        let (count, last) = (1, now);
-        self.known
-            .lock()
-            .insert(key, PublishedEvent { name, count, last });
+        let published = PublishedEvent {
+            name,
+            count: 1,
+            last: now,
+        };
+        self.known.lock().insert(key, published);
         Ok(())
     }
 
     /// Counts a repetition. Returns the name of the repeated event and its new count.
     fn count(&self, key: &Key, now: Timestamp) -> Option<(String, i32)> {
-        let mut known = self.known.lock();
-        known.retain(|_, known| now.duration_since(known.last).unsigned_abs() < SERIES);
-        let same = known.get_mut(key)?;
-        same.count = same.count.saturating_add(1);
-        same.last = now;
-        Some((same.name.clone(), same.count))
+        let mut published = self.known.lock();
+        published.retain(|_, published| now.duration_since(published.last).unsigned_abs() < SERIES);
+        let event = published.get_mut(key)?;
+        event.count = event.count.saturating_add(1);
+        event.last = now;
+        Some((event.name.clone(), event.count))
     }
 }
 

@@ -8,13 +8,12 @@ use std::time::Duration;
 use crds::manifests;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::{Api, Client, ResourceExt};
+use planner::names::CRD;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::Error;
 
-/// The CustomResourceDefinition's name.
-pub const CRD: &str = "etcdclusters.cairn.dev";
 /// How long to wait for the CRD: a chart may install it after the operator.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between checks while waiting for the CRD.
@@ -59,7 +58,7 @@ pub async fn wait_until_outdated(client: &Client) -> Error {
     loop {
         sleep(CHECK_INTERVAL).await;
         match is_served(client).await {
-            Err(old @ Error::OldKind { .. }) => return old,
+            Err(outdated @ Error::OldKind { .. }) => return outdated,
             Err(error) => warn!(%error, "failed to read the CRD; retrying"),
             Ok(_) => {}
         }
@@ -71,7 +70,7 @@ pub async fn wait_until_outdated(client: &Client) -> Error {
 ///
 /// # Errors
 /// [`Error::NoKind`] if it does not appear in time, or an API error.
-pub async fn wait_unseen(client: &Client) -> Result<(), Error> {
+pub async fn wait_for_discovery(client: &Client) -> Result<(), Error> {
     let version = format!("{}/{}", crds::GROUP, crds::VERSION);
     let until = Instant::now() + WAIT_TIMEOUT;
     loop {
@@ -105,8 +104,10 @@ async fn is_served(client: &Client) -> Result<bool, Error> {
     let Some(crd) = found else {
         return Ok(false);
     };
-    let schema = crd.annotations().get(manifests::SCHEMA_ANNOTATION);
-    let found = schema.and_then(|schema| schema.parse().ok()).unwrap_or(0);
+    let annotation = crd.annotations().get(manifests::SCHEMA_ANNOTATION);
+    let found = annotation
+        .and_then(|annotation| annotation.parse().ok())
+        .unwrap_or(0);
     if found < manifests::SCHEMA {
         return Err(Error::OldKind { found });
     }

@@ -60,11 +60,11 @@ impl Fence {
     /// [`Error::LeaseLost`] when there is no time left.
     pub fn remaining(&self) -> Result<Duration, Error> {
         let until = self.0.lock().ok_or(Error::LeaseLost)?;
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = until.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             Err(Error::LeaseLost)
         } else {
-            Ok(left)
+            Ok(remaining)
         }
     }
 }
@@ -76,7 +76,7 @@ pub struct Candidate {
     identity: String,
     fence: Fence,
     /// The last observed resource version of the Lease, and when it was first seen, by our own clock.
-    seen: Option<(String, Instant)>,
+    last_observed: Option<(String, Instant)>,
 }
 
 impl Candidate {
@@ -87,7 +87,7 @@ impl Candidate {
             name: name.to_owned(),
             identity: identity.to_owned(),
             fence,
-            seen: None,
+            last_observed: None,
         }
     }
 
@@ -135,7 +135,7 @@ impl Candidate {
     /// Releases the Lease, so that the next operator need not wait for it to expire.
     pub async fn release(&mut self) {
         self.fence.close();
-        let given = async {
+        let release = async {
             let mut lease = self.api.get(&self.name).await?;
             let spec = lease.spec.get_or_insert_default();
             if spec.holder_identity.as_deref() != Some(&self.identity) {
@@ -148,7 +148,7 @@ impl Candidate {
                 .await
                 .map(|_| ())
         };
-        match timeout(CALL_TIMEOUT, given).await {
+        match timeout(CALL_TIMEOUT, release).await {
             Ok(Ok(())) => info!("released the lease"),
             Ok(Err(error)) => warn!(%error, "failed to release the lease; it will expire"),
             Err(_) => warn!("failed to release the lease in time; it will expire"),
@@ -180,19 +180,19 @@ impl Candidate {
             let mut lease = Lease::default();
             lease.metadata.name = Some(self.name.clone());
             lease.spec = Some(self.lease_spec(0, None));
-            let made = self.api.create(&PostParams::default(), &lease).await;
-            return is_won(made);
+            let created = self.api.create(&PostParams::default(), &lease).await;
+            return is_won(created);
         };
         let spec = lease.spec.clone().unwrap_or_default();
         let holder = spec.holder_identity.clone().unwrap_or_default();
-        let ours = holder == self.identity;
-        if !ours && !holder.is_empty() && !self.has_expired(&lease) {
+        let is_ours = holder == self.identity;
+        if !is_ours && !holder.is_empty() && !self.has_expired(&lease) {
             return Ok(false);
         }
-        let changes = spec.lease_transitions.unwrap_or_default();
-        let since = spec.acquire_time.clone().filter(|_| ours);
+        let transitions = spec.lease_transitions.unwrap_or_default();
+        let acquired_at = spec.acquire_time.clone().filter(|_| is_ours);
         let mut next = lease;
-        next.spec = Some(self.lease_spec(changes + i32::from(!ours), since));
+        next.spec = Some(self.lease_spec(transitions + i32::from(!is_ours), acquired_at));
         // The update names the version that was read, so only one of two competing candidates succeeds.
         is_won(
             self.api
@@ -210,23 +210,25 @@ impl Candidate {
             .lease_duration_seconds
             .and_then(|length| u64::try_from(length).ok());
         let length = seconds.map_or(LENGTH, Duration::from_secs);
-        match &self.seen {
-            Some((seen, since)) if *seen == version => since.elapsed() > length,
+        match &self.last_observed {
+            Some((last_version, acquired_at)) if *last_version == version => {
+                acquired_at.elapsed() > length
+            }
             _ => {
-                self.seen = Some((version, Instant::now()));
+                self.last_observed = Some((version, Instant::now()));
                 false
             }
         }
     }
 
-    fn lease_spec(&self, changes: i32, since: Option<MicroTime>) -> LeaseSpec {
+    fn lease_spec(&self, transitions: i32, acquired_at: Option<MicroTime>) -> LeaseSpec {
         let now = MicroTime(Timestamp::now());
         LeaseSpec {
             holder_identity: Some(self.identity.clone()),
             lease_duration_seconds: i32::try_from(LENGTH.as_secs()).ok(),
-            acquire_time: Some(since.unwrap_or_else(|| now.clone())),
+            acquire_time: Some(acquired_at.unwrap_or_else(|| now.clone())),
             renew_time: Some(now),
-            lease_transitions: Some(changes),
+            lease_transitions: Some(transitions),
             ..LeaseSpec::default()
         }
     }

@@ -1,58 +1,32 @@
 //! The operator: creates and maintains etcd clusters from `EtcdCluster` objects.
 //!
-//! Owns: reading the state of Kubernetes and etcd ([`observe`]), choosing the next step ([`plan`], pure and total),
-//! executing it without adopting foreign objects ([`act`], [`desired`]), the status ([`report`]), certificates
-//! ([`pki`]), backups ([`backup`]), users and roles ([`access`]), leader election ([`lease`]), and the check for an
-//! outdated CRD ([`kind`]).
+//! Owns: all I/O of the operator. It reads the state of Kubernetes and etcd ([`observe`]), lets the crate `planner`
+//! choose the next step, and executes that step without adopting foreign objects ([`act`]). Also the loop for users
+//! and roles ([`access`]), leader election ([`lease`]), and the check for an outdated CRD ([`kind`]).
 //!
 //! Must never know: RocksDB, raft, the server's files. It keeps no essential state in memory: if it is killed at any
 //! call, the next pass observes what was done and continues.
 //!
-//! Start reading in [`reconcile`], then [`plan`].
+//! Start reading in [`reconcile`], then [`planner::plan`].
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-use std::time::Duration;
-
 pub mod access;
 pub mod act;
-pub mod backup;
-pub mod common;
-pub mod desired;
 pub mod drain;
 pub mod etcd;
 pub mod events;
 pub mod kind;
 pub mod lease;
-pub mod names;
 pub mod observe;
-pub mod pki;
-pub mod plan;
 pub mod probe;
 pub mod reconcile;
-pub mod report;
-pub mod schedule;
+pub mod requests;
 pub mod slow;
 pub mod telemetry;
-pub mod versions;
 
-/// Settings that apply to all clusters of one operator.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
-    /// Repository of the server's image, without tag.
-    pub server_image: String,
-    /// The default server version, for a spec without one: the operator's own.
-    pub version: String,
-    /// The supported server releases, oldest first.
-    pub releases: &'static [versions::Release],
-    /// The DNS domain of the Kubernetes cluster.
-    pub cluster_domain: String,
-    /// The operator's own namespace.
-    pub namespace: String,
-    /// Whether it watches all namespaces. Otherwise it has no permissions for cluster-scoped objects, and does not read
-    /// Nodes or StorageClasses.
-    pub everywhere: bool,
-}
+use mtls::issue::IssueError;
+use planner::{desired::SpecError, message::normalize_message, names::CRD};
 
 /// An error of a reconciliation pass.
 #[derive(Debug, thiserror::Error)]
@@ -75,7 +49,7 @@ pub enum Error {
     )]
     NameConflict {
         /// Kind of the object.
-        kind: &'static str,
+        kind: String,
         /// Its name.
         name: String,
     },
@@ -86,34 +60,29 @@ pub enum Error {
     )]
     NotKept {
         /// Kind of the object.
-        kind: &'static str,
+        kind: String,
         /// Its name.
         name: String,
     },
     /// A member refused a request or did not respond.
-    #[error("could not {action}: {answer}")]
+    #[error("could not {action}: {response}")]
     Etcd {
         /// The attempted action.
         action: String,
         /// The member's error.
-        answer: String,
+        response: String,
     },
     /// No valid object can be built from the spec.
-    #[error("could not build {object} from the spec: {source}")]
-    Spec {
-        /// The object that was being built.
-        object: &'static str,
-        /// The cause.
-        source: serde_json::Error,
-    },
+    #[error(transparent)]
+    Spec(#[from] SpecError),
     /// A certificate could not be created.
-    #[error("could not create a certificate: {0}")]
-    Certificate(String),
+    #[error(transparent)]
+    Certificate(#[from] IssueError),
     /// The installed CRD is older than this operator needs.
     #[error(
         "the CustomResourceDefinition {crd} has schema {found} and this operator needs {needed}, so the \
          operator cannot run. Upgrade the CRD first (helm does, unless crds.enabled is false)",
-        crd = kind::CRD,
+        crd = CRD,
         needed = crds::manifests::SCHEMA
     )]
     OldKind {
@@ -123,7 +92,7 @@ pub enum Error {
     /// The CRD is not installed.
     #[error(
         "the CustomResourceDefinition {crd} is not installed: install the chart's CRDs",
-        crd = kind::CRD
+        crd = CRD
     )]
     NoKind,
     /// The Lease is lost, so another operator may be active.
@@ -152,7 +121,7 @@ impl Error {
     pub fn refusal_reason(&self) -> Option<&'static str> {
         let refused = match self {
             Self::Api { .. } => matches!(self.status_code(), Some(400 | 403 | 422)),
-            Self::Spec { .. } | Self::NameConflict { .. } => true,
+            Self::Spec(_) | Self::NameConflict { .. } => true,
             _ => false,
         };
         refused.then(|| self.reason())
@@ -167,7 +136,7 @@ impl Error {
             Self::NameConflict { .. } => "NameConflict",
             Self::NotKept { .. } => "ChangeNotKept",
             Self::Etcd { .. } => "EtcdRefused",
-            Self::Spec { .. } => "InvalidSpec",
+            Self::Spec(_) => "InvalidSpec",
             Self::Certificate(_) => "CertificateNotMade",
             Self::OldKind { .. } => "OldKind",
             Self::NoKind => "NoKind",
@@ -185,17 +154,4 @@ fn api_message(error: &kube::Error) -> String {
         kube::Error::Api(status) => format!("code {} {}", status.code, status.reason),
         other => normalize_message(&other.to_string()),
     }
-}
-
-/// Normalizes an external message for use inside one of ours: one line, no trailing full stop.
-pub(crate) fn normalize_message(text: &str) -> String {
-    let words: Vec<&str> = text.split_whitespace().collect();
-    let text = words.join(" ");
-    text.trim_end_matches(['.', ' ']).to_owned()
-}
-
-/// Exponential backoff: `first`, doubled for each of the failures `before` the last one, up to `max`.
-fn backoff(first: Duration, before: u32, max: Duration) -> Duration {
-    // 16 doublings exceed every maximum.
-    first.saturating_mul(1 << before.min(16)).min(max)
 }

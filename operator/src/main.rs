@@ -1,9 +1,7 @@
 //! `cairn-operator`: flags, signals, leader election and the controller. Under the name `kubectl-cairn` the program is
-//! the kubectl [`plugin`].
+//! the kubectl plugin, of the crate [`plugin`].
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
-
-mod plugin;
 
 use std::{
     collections::BTreeSet,
@@ -37,19 +35,18 @@ use kube::{
     runtime::{controller, reflector::ObjectRef, watcher},
 };
 use operator::{
-    Settings,
     access::workers,
-    backup::requests,
     drain,
     etcd::Grpc,
     kind,
     lease::{Candidate, Fence},
-    names, probe,
+    probe,
     reconcile::{Context, on_error, run},
+    requests,
     telemetry::{RequestCounterLayer, Telemetry},
-    versions::RELEASES,
 };
-use snafu::CleanedErrorText;
+use planner::{Settings, names, versions::RELEASES};
+use plugin::text::{error_chain, parse_duration};
 use socket2::{Domain, Protocol, Socket, Type};
 use spans::{Collector, Work};
 use tokio::{
@@ -150,14 +147,17 @@ impl RunArgs {
     }
 
     fn identity(&self) -> String {
-        let given = self.identity.clone().filter(|name| !name.is_empty());
-        given.unwrap_or_else(|| format!("cairn-operator-{:08x}", rand::random::<u32>()))
+        let configured = self.identity.clone().filter(|name| !name.is_empty());
+        configured.unwrap_or_else(|| format!("cairn-operator-{:08x}", rand::random::<u32>()))
     }
 
     /// The namespaces to watch. `None` means all.
     fn watched_namespaces(&self) -> Vec<Option<String>> {
-        let named = self.watch_namespaces.iter().filter(|name| !name.is_empty());
-        let named: BTreeSet<&String> = named.collect();
+        let named: BTreeSet<&String> = self
+            .watch_namespaces
+            .iter()
+            .filter(|name| !name.is_empty())
+            .collect();
         if named.is_empty() {
             vec![None]
         } else {
@@ -193,18 +193,11 @@ struct ProbeArgs {
     timeout: Duration,
 }
 
-fn parse_duration(text: &str) -> Result<Duration, String> {
-    let parsed: Result<jiff::SignedDuration, _> = text.parse();
-    let parsed = parsed.ok().and_then(|time| Duration::try_from(time).ok());
-    parsed
-        .filter(|time| !time.is_zero())
-        .ok_or_else(|| "expected a time such as 500ms, 60s or 2m".to_owned())
-}
-
 fn parse_host_and_port(text: &str) -> Result<String, String> {
     let address: Option<Authority> = text.parse().ok();
-    let plain = |address: &Authority| address.port_u16().is_some() && !text.contains('@');
-    match address.filter(plain) {
+    let is_host_and_port =
+        |address: &Authority| address.port_u16().is_some() && !text.contains('@');
+    match address.filter(is_host_and_port) {
         Some(_) => Ok(text.to_owned()),
         None => Err("expected a host and a port, such as localhost:4317".to_owned()),
     }
@@ -230,15 +223,6 @@ fn main() -> ExitCode {
     }
 }
 
-/// An error and its causes in one line. Some libraries repeat a cause in their own message; it appears once.
-fn error_chain(error: &anyhow::Error) -> String {
-    let messages: Vec<String> = CleanedErrorText::new(error.as_ref())
-        .map(|(_, text, _)| text)
-        .filter(|text| !text.is_empty())
-        .collect();
-    messages.join(": ")
-}
-
 fn start_runtime() -> anyhow::Result<Runtime> {
     let mut builder = runtime::Builder::new_multi_thread();
     let builder = builder.enable_all().thread_stack_size(STACK_BYTES);
@@ -249,15 +233,18 @@ fn run_operator(args: &RunArgs) -> anyhow::Result<()> {
     let runtime = start_runtime()?;
     init_logging(args)?;
     let identity = args.identity();
-    let collector = args.distributed_tracing_address.clone().map(|address| {
-        Collector::start(&spans::Settings {
-            address,
-            service_name: "cairn-operator".to_owned(),
-            instance_id: Some(identity.clone()),
-            per_million: args.distributed_tracing_sampling_rate,
+    let collector = args
+        .distributed_tracing_address
+        .clone()
+        .map(|address| {
+            Collector::start(&spans::Settings {
+                address,
+                service_name: "cairn-operator".to_owned(),
+                instance_id: Some(identity.clone()),
+                per_million: args.distributed_tracing_sampling_rate,
+            })
         })
-    });
-    let collector = collector.transpose()?;
+        .transpose()?;
     let traces = collector
         .as_ref()
         .map(|collector| collector.background_tracer("cairn-operator"));
@@ -364,9 +351,9 @@ struct Leader {
 /// Binds an address. `0.0.0.0` also listens on IPv6, because the primary address of a pod can be IPv6. On a machine
 /// without IPv6 it falls back to IPv4.
 fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
-    let both = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
+    let dual_stack = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
     if address.ip().is_unspecified() {
-        bind(both).or_else(|_| bind(address))
+        bind(dual_stack).or_else(|_| bind(address))
     } else {
         bind(address)
     }
@@ -401,6 +388,7 @@ async fn become_leader(
             error!(%error, "the server for metrics and health checks failed");
         }
     });
+
     let config = Config::infer().await.context(
         "found no Kubernetes configuration: run in a pod, or set KUBECONFIG to a kubeconfig file",
     )?;
@@ -409,12 +397,14 @@ async fn become_leader(
         .clone()
         .unwrap_or_else(|| config.default_namespace.clone());
     let client = build_client(config, &telemetry)?;
+
     if args.watches_all_namespaces() {
         kind::wait(&client).await?
     } else {
-        kind::wait_unseen(&client).await?
+        kind::wait_for_discovery(&client).await?
     }
     telemetry.serve();
+
     let fence = Fence::closed();
     let mut candidate = Candidate::new(
         client.clone(),
@@ -436,13 +426,14 @@ async fn become_leader(
         return Err(error.into());
     }
     telemetry.record_leadership();
+
     let settings = Settings {
         server_image: args.server_image.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         releases: RELEASES,
         cluster_domain: args.cluster_domain.clone(),
         namespace,
-        everywhere: args.watches_all_namespaces(),
+        watches_all_namespaces: args.watches_all_namespaces(),
     };
     let context = Context::new(
         client.clone(),
@@ -451,8 +442,8 @@ async fn become_leader(
         fence,
         telemetry,
         identity,
-    );
-    let context = context.with_traces(traces);
+    )
+    .with_traces(traces);
     Ok(Leader {
         client,
         context,
@@ -469,18 +460,21 @@ async fn run_as_leader(args: &RunArgs, leader: Leader, shutdown: Shutdown) -> an
     } = leader;
     let context = Arc::new(context);
     let work = args.watched_namespaces().into_iter().map(|scope| {
-        let ended = shutdown.clone().wait_for_signal();
+        let shutdown_signal = shutdown.clone().wait_for_signal();
         let apis = Apis {
             client: client.clone(),
             scope,
         };
-        let (clusters, users, roles) = (apis.of(), apis.of(), apis.of());
+        let clusters = apis.api();
+        let users = apis.api();
+        let roles = apis.api();
         join(
-            run_controller(args.concurrency, apis, context.clone(), ended),
+            run_controller(args.concurrency, apis, context.clone(), shutdown_signal),
             workers::run(context.clone(), args.concurrency, clusters, users, roles),
         )
     });
     let mut work = tokio::spawn(join_all(work.collect::<Vec<_>>()));
+
     let outdated = async {
         if args.watches_all_namespaces() {
             kind::wait_until_outdated(&client).await
@@ -490,11 +484,12 @@ async fn run_as_leader(args: &RunArgs, leader: Leader, shutdown: Shutdown) -> an
     };
     tokio::select! {
         // The process exits, which ends all running reconciliations.
-        lost = candidate.keep_renewing() => return Err(lost.into()),
-        old = outdated => return Err(old.into()),
+        error = candidate.keep_renewing() => return Err(error.into()),
+        error = outdated => return Err(error.into()),
         () = shutdown.wait_for_signal() => info!("shutting down: no new reconciliations are started"),
         done = &mut work => bail!("the controller stopped unexpectedly: {done:?}"),
     }
+
     context.begin_shutdown();
     if tokio::time::timeout(SHUTDOWN_GRACE, &mut work)
         .await
@@ -505,8 +500,7 @@ async fn run_as_leader(args: &RunArgs, leader: Leader, shutdown: Shutdown) -> an
     Ok(())
 }
 
-fn build_client(config: Config, telemetry: &Telemetry) -> anyhow::Result<Client> {
-    let mut config = config;
+fn build_client(mut config: Config, telemetry: &Telemetry) -> anyhow::Result<Client> {
     // A failed request is not retried: the next reconciliation plans again from the current state.
     config.default_retry = false;
     let builder = ClientBuilder::try_from(config).context("could not use the kubeconfig")?;
@@ -522,7 +516,7 @@ struct Apis {
 }
 
 impl Apis {
-    fn of<K>(&self) -> Api<K>
+    fn api<K>(&self) -> Api<K>
     where
         K: Resource<Scope = NamespaceResourceScope>,
         K::DynamicType: Default,
@@ -542,38 +536,42 @@ impl Apis {
     }
 }
 
-/// Reconciles until `ended` resolves, then completes the running reconciliations.
+/// Reconciles until `shutdown` resolves, then completes the running reconciliations.
 async fn run_controller(
     concurrency: u16,
     apis: Apis,
     context: Arc<Context<Grpc>>,
-    ended: impl Future<Output = ()> + Send + Sync + 'static,
+    shutdown: impl Future<Output = ()> + Send + Sync + 'static,
 ) {
-    let clusters: Api<DeserializeGuard<EtcdCluster>> = apis.of();
-    let ours = watcher::Config::default().labels("app.kubernetes.io/managed-by=cairn-operator");
+    let clusters: Api<DeserializeGuard<EtcdCluster>> = apis.api();
+    let managed = watcher::Config::default().labels("app.kubernetes.io/managed-by=cairn-operator");
     let config = controller::Config::default()
         .concurrency(concurrency)
         .debounce(DEBOUNCE);
+
     controller::Controller::new(clusters, watcher::Config::default())
         .with_config(config)
-        .owns(apis.of::<StatefulSet>(), ours.clone())
-        .owns(apis.of::<Service>(), ours.clone())
-        .owns(apis.of::<ConfigMap>(), ours.clone())
-        .owns(apis.of::<PodDisruptionBudget>(), ours.clone())
-        .owns(apis.of::<NetworkPolicy>(), ours.clone())
-        .watches(apis.of::<Pod>(), ours.clone(), |pod| cluster_of(&pod))
-        .watches(apis.of::<PersistentVolumeClaim>(), ours, |claim| {
+        .owns(apis.api::<StatefulSet>(), managed.clone())
+        .owns(apis.api::<Service>(), managed.clone())
+        .owns(apis.api::<ConfigMap>(), managed.clone())
+        .owns(apis.api::<PodDisruptionBudget>(), managed.clone())
+        .owns(apis.api::<NetworkPolicy>(), managed.clone())
+        .watches(apis.api::<Pod>(), managed.clone(), |pod| cluster_of(&pod))
+        .watches(apis.api::<PersistentVolumeClaim>(), managed, |claim| {
             cluster_of(&claim)
         })
-        .reconcile_on(requests::watch(apis.of::<EtcdBackup>(), context.fence()))
-        .reconcile_on(requests::watch(apis.of::<EtcdRestore>(), context.fence()))
+        .reconcile_on(requests::watch(apis.api::<EtcdBackup>(), context.fence()))
+        .reconcile_on(requests::watch(apis.api::<EtcdRestore>(), context.fence()))
         .reconcile_all_on(apis.watch_cordons())
-        .graceful_shutdown_on(ended)
+        .graceful_shutdown_on(shutdown)
         .run(run, on_error, context.clone())
-        .for_each(|ended| {
+        .for_each(|result| {
             // The reconciler is not called for a cluster that is gone.
-            if let Err(controller::Error::ObjectNotFound(gone)) = ended {
-                context.forget_cluster(gone.namespace.as_deref().unwrap_or_default(), &gone.name);
+            if let Err(controller::Error::ObjectNotFound(cluster)) = result {
+                context.forget_cluster(
+                    cluster.namespace.as_deref().unwrap_or_default(),
+                    &cluster.name,
+                );
             }
             ready(())
         })

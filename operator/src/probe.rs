@@ -7,11 +7,11 @@ use std::{
 };
 
 use http::Uri;
+use mtls::connect::connect_tls;
+use planner::names::PROBE_KEYS;
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, kv_client::KvClient};
 use rustls_pki_types::ServerName;
 use tonic::transport::{Channel, Endpoint};
-
-use crate::{names::PROBE_KEYS, pki::connect::connect_tls};
 
 /// Interval between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -39,28 +39,27 @@ struct Destination {
 
 impl Destination {
     fn parse(endpoint: &str, certificates: Option<&Certificates>) -> Result<Self, String> {
-        let refused = |what: &str| Err(format!("--endpoint {endpoint}: {what}"));
+        let refuse = |problem: &str| Err(format!("--endpoint {endpoint}: {problem}"));
         let uri: Result<Uri, _> = endpoint.parse();
         let is_url = |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https"));
         let Some(uri) = uri.ok().filter(is_url) else {
-            return refused("it has to be a URL like https://db-client.default.svc:2379");
+            return refuse("it has to be a URL like https://db-client.default.svc:2379");
         };
         let secure = match (uri.scheme_str(), certificates) {
             (Some("http"), None) => None,
             (Some("https"), Some(certificates)) => Some((uri.clone(), certificates.clone())),
             (Some("https"), None) => {
-                return refused(
+                return refuse(
                     "give --cacert, --cert and --key: the Secret NAME-client-tls has them",
                 );
             }
-            _ => return refused("certificates require an https:// URL"),
+            _ => return refuse("certificates require an https:// URL"),
         };
         let plain = match &secure {
             Some(_) => endpoint.replacen("https", "http", 1),
             None => endpoint.to_owned(),
         };
-        let endpoint = Endpoint::from_shared(plain);
-        let endpoint = endpoint.map_err(|error| error.to_string())?;
+        let endpoint = Endpoint::from_shared(plain).map_err(|error| error.to_string())?;
         Ok(Self {
             endpoint: endpoint.connect_timeout(CALL_TIMEOUT).timeout(CALL_TIMEOUT),
             secure,
@@ -81,8 +80,8 @@ impl Destination {
             &read(&certificates.trusted)?,
             &read(&certificates.certificate)?,
             &read(&certificates.key)?,
-        );
-        let config = config.map_err(|error| error.to_string())?;
+        )
+        .map_err(|error| error.to_string())?;
         let host = uri.host().unwrap_or_default();
         let host = host.trim_matches(['[', ']']).to_owned();
         let name = ServerName::try_from(host.clone()).map_err(|error| error.to_string())?;
@@ -101,20 +100,20 @@ pub async fn probe(
     limit: Duration,
 ) -> Result<String, String> {
     let destination = Destination::parse(endpoint, certificates)?;
-    let mut failed = "nothing was tried".to_owned();
-    let tries = async {
+    let mut last_error = "nothing was tried".to_owned();
+    let attempts = async {
         loop {
             match probe_once(&destination).await {
                 Ok(summary) => return summary,
-                Err(error) => failed = error,
+                Err(error) => last_error = error,
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };
-    match tokio::time::timeout(limit, tries).await {
+    match tokio::time::timeout(limit, attempts).await {
         Ok(summary) => Ok(format!("{endpoint}: {summary}")),
         Err(_) => Err(format!(
-            "{endpoint}: no success within {limit:?}; the last try: {failed}"
+            "{endpoint}: no success within {limit:?}; the last try: {last_error}"
         )),
     }
 }
@@ -124,19 +123,20 @@ async fn probe_once(destination: &Destination) -> Result<String, String> {
     // A random key, so that concurrent probes do not interfere.
     let key = format!("{PROBE_KEYS}/{:016x}", rand::random::<u64>()).into_bytes();
     let value = rand::random::<u64>().to_string().into_bytes();
-    let refused =
-        |what: &'static str| move |status: tonic::Status| format!("{what}: {}", status.message());
+    let failed =
+        |call: &'static str| move |status: tonic::Status| format!("{call}: {}", status.message());
+
     let put = PutRequest {
         key: key.clone().into(),
         value: value.clone().into(),
         ..PutRequest::default()
     };
-    kv.put(put).await.map_err(refused("put"))?;
+    kv.put(put).await.map_err(failed("put"))?;
     let range = RangeRequest {
         key: key.clone().into(),
         ..RangeRequest::default()
     };
-    let read = kv.range(range).await.map_err(refused("get"))?.into_inner();
+    let read = kv.range(range).await.map_err(failed("get"))?.into_inner();
     let delete = DeleteRangeRequest {
         key: key.into(),
         ..DeleteRangeRequest::default()
@@ -144,8 +144,9 @@ async fn probe_once(destination: &Destination) -> Result<String, String> {
     let deleted = kv
         .delete_range(delete)
         .await
-        .map_err(refused("delete"))?
+        .map_err(failed("delete"))?
         .into_inner();
+
     match read.kvs.first() {
         Some(found) if found.value[..] == value[..] && deleted.deleted == 1 => {
             Ok("put a key, read it back and deleted it".to_owned())

@@ -1,79 +1,17 @@
 //! Watches EtcdBackups and EtcdRestores. The reconciliation of their cluster executes them. Requests that no
 //! reconciliation would see are refused here.
 
-use std::fmt::Debug;
-
-use crds::{
-    EtcdBackup, EtcdCluster, EtcdRestore,
-    requests::{BackupPhase, RestorePhase},
-};
+use crds::EtcdCluster;
 use futures::{Stream, StreamExt};
 use kube::{
-    Api, Client, Resource, ResourceExt,
-    core::{DeserializeGuard, NamespaceResourceScope},
+    Api, Client, ResourceExt,
+    core::DeserializeGuard,
     runtime::{WatchStreamExt, reflector::ObjectRef, watcher},
 };
-use serde::{Serialize, de::DeserializeOwned};
+use planner::backup::{NO_BACKUP, Request};
 use tracing::warn;
 
-use crate::{Error, act::write_status, lease::Fence, observe::read};
-
-/// Why a request for a cluster without backups fails.
-pub(crate) const NO_BACKUP: &str =
-    "the cluster has no spec.backup: set it, and create this object again";
-
-/// An EtcdBackup or an EtcdRestore.
-pub trait Request:
-    Resource<DynamicType = (), Scope = NamespaceResourceScope>
-    + Clone
-    + Debug
-    + Serialize
-    + DeserializeOwned
-    + Send
-    + Sync
-    + 'static
-{
-    /// The name of its cluster.
-    fn cluster(&self) -> &str;
-    /// Whether it has not started.
-    fn is_pending(&self) -> bool;
-    /// Returns a copy with the phase `Failed` and this message.
-    fn with_failure(&self, message: &str) -> Box<Self>;
-}
-
-impl Request for EtcdBackup {
-    fn cluster(&self) -> &str {
-        &self.spec.cluster
-    }
-
-    fn is_pending(&self) -> bool {
-        self.phase() == BackupPhase::Pending
-    }
-
-    fn with_failure(&self, message: &str) -> Box<Self> {
-        let mut failed = Box::new(self.clone());
-        let status = failed.status.get_or_insert_default();
-        (status.phase, status.message) = (BackupPhase::Failed, Some(message.to_owned()));
-        failed
-    }
-}
-
-impl Request for EtcdRestore {
-    fn cluster(&self) -> &str {
-        &self.spec.cluster
-    }
-
-    fn is_pending(&self) -> bool {
-        self.phase() == RestorePhase::Pending
-    }
-
-    fn with_failure(&self, message: &str) -> Box<Self> {
-        let mut failed = Box::new(self.clone());
-        let status = failed.status.get_or_insert_default();
-        (status.phase, status.message) = (RestorePhase::Failed, message.to_owned());
-        failed
-    }
-}
+use crate::{Error, act::api::write_status, lease::Fence, observe::read};
 
 /// Yields the clusters whose requests change. This watch has its own backoff: as one of the controller's watches, a
 /// missing CRD would delay the events of all other kinds.
@@ -86,7 +24,8 @@ pub fn watch<K: Request>(
         .default_backoff()
         .touched_objects();
     changes.filter_map(move |request| {
-        let (client, fence) = (client.clone(), fence.clone());
+        let client = client.clone();
+        let fence = fence.clone();
         async move {
             let kind = K::kind(&());
             let request = request

@@ -40,22 +40,22 @@ impl<T: Clone + Send + Sync + 'static> SlowCalls<T> {
         F: Future<Output = Result<T, String>> + Send + 'static,
     {
         let running = {
-            let (mut calls, now) = (self.0.lock(), Instant::now());
-            calls.retain(|_, call| now - call.asked < STALE_AFTER);
+            let mut calls = self.0.lock();
+            let now = Instant::now();
+            calls.retain(|_, call| now - call.requested_at < STALE_AFTER);
             let start = || {
-                let task = tokio::spawn(call());
-                let task = task.map(|ended| match ended {
+                let task = tokio::spawn(call()).map(|ended| match ended {
                     Ok(result) => result,
-                    Err(broken) => Err(broken.to_string()),
+                    Err(error) => Err(error.to_string()),
                 });
                 Call {
-                    ending: task.boxed().shared(),
-                    asked: now,
+                    result: task.boxed().shared(),
+                    requested_at: now,
                 }
             };
             let call = calls.entry(name.to_owned()).or_insert_with(start);
-            call.asked = now;
-            call.ending.clone()
+            call.requested_at = now;
+            call.result.clone()
         };
         match tokio::time::timeout(WAIT_TIMEOUT, running).await {
             Ok(result) => {
@@ -75,31 +75,32 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_repeated_request_joins_the_running_call() {
-        let (slow, begun) = (SlowCalls::default(), Arc::new(AtomicU32::new(0)));
-        let ask = |seconds: u64, result: Result<u32, String>| {
-            let begun = begun.clone();
+        let slow = SlowCalls::default();
+        let started = Arc::new(AtomicU32::new(0));
+        let request = |seconds: u64, result: Result<u32, String>| {
+            let started = started.clone();
             slow.start_or_join("db-0", move || async move {
-                begun.fetch_add(1, Ordering::Relaxed);
+                started.fetch_add(1, Ordering::Relaxed);
                 tokio::time::sleep(Duration::from_secs(seconds)).await;
                 result
             })
         };
-        assert_eq!(ask(12, Ok(1)).await, Ok(None));
+        assert_eq!(request(12, Ok(1)).await, Ok(None));
         // A cancelled request does not end the call.
-        let impatient = tokio::time::timeout(Duration::from_secs(1), ask(12, Ok(2)));
+        let impatient = tokio::time::timeout(Duration::from_secs(1), request(12, Ok(2)));
         assert!(impatient.await.is_err());
-        assert_eq!(ask(12, Ok(3)).await, Ok(None));
-        assert_eq!(ask(12, Ok(4)).await, Ok(Some(1)));
-        assert_eq!(begun.load(Ordering::Relaxed), 1);
-        assert_eq!(ask(1, Err("no".into())).await, Err("no".into()));
-        assert_eq!(begun.load(Ordering::Relaxed), 2);
+        assert_eq!(request(12, Ok(3)).await, Ok(None));
+        assert_eq!(request(12, Ok(4)).await, Ok(Some(1)));
+        assert_eq!(started.load(Ordering::Relaxed), 1);
+        assert_eq!(request(1, Err("no".into())).await, Err("no".into()));
+        assert_eq!(started.load(Ordering::Relaxed), 2);
         assert!(slow.0.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_stale_call_does_not_answer_a_later_request() {
         let slow = SlowCalls::default();
-        let ask = |name: &'static str, seconds: u64, result: u32| {
+        let request = |name: &'static str, seconds: u64, result: u32| {
             slow.start_or_join(name, move || async move {
                 tokio::time::sleep(Duration::from_secs(seconds)).await;
                 Ok(result)
@@ -107,14 +108,14 @@ mod tests {
         };
         // One call ends soon, the other one is still running.
         for seconds in [6, 1800] {
-            assert_eq!(ask("db-0", seconds, 1).await, Ok(None));
+            assert_eq!(request("db-0", seconds, 1).await, Ok(None));
             tokio::time::sleep(Duration::from_secs(600)).await;
-            assert_eq!(ask("db-0", 1, 2).await, Ok(Some(2)));
+            assert_eq!(request("db-0", 1, 2).await, Ok(Some(2)));
         }
         // A request with another name also drops a stale call.
-        assert_eq!(ask("db-1", 6, 1).await, Ok(None));
+        assert_eq!(request("db-1", 6, 1).await, Ok(None));
         tokio::time::sleep(Duration::from_secs(600)).await;
-        assert_eq!(ask("db-0", 1, 2).await, Ok(Some(2)));
+        assert_eq!(request("db-0", 1, 2).await, Ok(Some(2)));
         assert!(slow.0.lock().is_empty());
     }
 }

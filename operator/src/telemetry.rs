@@ -26,7 +26,7 @@ use prometheus_client::{
         gauge::Gauge,
         histogram::{Histogram, exponential_buckets},
     },
-    registry::Registry,
+    registry::{Metric, Registry},
 };
 use spans::attribute;
 use tower::{Layer, Service};
@@ -89,7 +89,7 @@ struct ClusterLabel {
 impl ClusterLabel {
     /// The labels for one of our own conditions. Conditions that others add are omitted, because their number is
     /// unbounded.
-    fn of(&self, condition: &str) -> Option<ConditionLabel> {
+    fn with_condition(&self, condition: &str) -> Option<ConditionLabel> {
         condition::ALL.contains(&condition).then(|| ConditionLabel {
             namespace: self.namespace.clone(),
             name: self.name.clone(),
@@ -115,94 +115,65 @@ impl Telemetry {
     /// Registers all metrics.
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("cairn_operator");
-        let leader = Gauge::default();
-        registry.register(
-            "leader",
-            "Whether this operator holds the lease",
-            leader.clone(),
-        );
-        let reconciles = Family::default();
-        registry.register(
-            "reconciles",
-            "Reconciliations by result",
-            reconciles.clone(),
-        );
         let durations = Histogram::new(exponential_buckets(0.005, 2.0, 14));
-        registry.register(
-            "reconcile_duration_seconds",
-            "Duration of a reconciliation",
-            durations.clone(),
-        );
-        let steps = Family::default();
-        registry.register("steps", "Steps that were started", steps.clone());
-        let rules = Family::default();
-        registry.register(
-            "rules",
-            "Reconciliation passes by the deciding planner rule",
-            rules.clone(),
-        );
-        let requests = Family::default();
-        registry.register(
-            "api_requests",
-            "Requests to the API server",
-            requests.clone(),
-        );
-        let phases = Family::default();
-        registry.register("clusters", "Clusters by phase", phases.clone());
-        let members = Family::default();
-        registry.register(
-            "cluster_members",
-            "Voting members of a cluster",
-            members.clone(),
-        );
-        let ready_members = Family::default();
-        registry.register(
-            "cluster_ready_members",
-            "Voting members of a cluster that are ready",
-            ready_members.clone(),
-        );
-        let conditions = Family::default();
-        registry.register(
-            "cluster_condition",
-            "Whether a condition of a cluster is True",
-            conditions.clone(),
-        );
-        let operations = Family::default();
-        registry.register(
-            "cluster_operation_start_time_seconds",
-            "Start time of the current operation as Unix time; 0 if there is none",
-            operations.clone(),
-        );
-        let next_bases = Family::default();
-        registry.register(
-            "cluster_next_base_time_seconds",
-            "When the next base of a cluster's backup is due as Unix time; 0 if none is",
-            next_bases.clone(),
-        );
-        let memory = Gauge::default();
-        registry.register(
-            "resident_memory_bytes",
-            "Resident memory of the operator",
-            memory.clone(),
-        );
         let inner = Inner {
+            leader: register(
+                &mut registry,
+                "leader",
+                "Whether this operator holds the lease",
+            ),
+            reconciles: register(&mut registry, "reconciles", "Reconciliations by result"),
+            durations: {
+                registry.register(
+                    "reconcile_duration_seconds",
+                    "Duration of a reconciliation",
+                    durations.clone(),
+                );
+                durations
+            },
+            steps: register(&mut registry, "steps", "Steps that were started"),
+            rules: register(
+                &mut registry,
+                "rules",
+                "Reconciliation passes by the deciding planner rule",
+            ),
+            requests: register(&mut registry, "api_requests", "Requests to the API server"),
+            phases: register(&mut registry, "clusters", "Clusters by phase"),
+            members: register(
+                &mut registry,
+                "cluster_members",
+                "Voting members of a cluster",
+            ),
+            ready_members: register(
+                &mut registry,
+                "cluster_ready_members",
+                "Voting members of a cluster that are ready",
+            ),
+            conditions: register(
+                &mut registry,
+                "cluster_condition",
+                "Whether a condition of a cluster is True",
+            ),
+            operations: register(
+                &mut registry,
+                "cluster_operation_start_time_seconds",
+                "Start time of the current operation as Unix time; 0 if there is none",
+            ),
+            next_bases: register(
+                &mut registry,
+                "cluster_next_base_time_seconds",
+                "When the next base of a cluster's backup is due as Unix time; 0 if none is",
+            ),
+            memory: register(
+                &mut registry,
+                "resident_memory_bytes",
+                "Resident memory of the operator",
+            ),
             registry,
-            leader,
-            reconciles,
-            durations,
-            steps,
-            rules,
-            requests,
-            phases,
-            members,
-            ready_members,
-            conditions,
-            operations,
-            next_bases,
-            memory,
             known: Mutex::default(),
             serving: AtomicBool::new(false),
         };
+
         let telemetry = Self(Arc::new(inner));
         telemetry.count_phases(&HashMap::new());
         telemetry
@@ -244,23 +215,31 @@ impl Telemetry {
             .ready_members
             .get_or_create(&label)
             .set(status.ready_replicas.into());
+
         for reported in &status.conditions {
-            if let Some(label) = label.of(&reported.type_) {
-                let holds = reported.status == "True";
-                self.0.conditions.get_or_create(&label).set(holds.into());
+            if let Some(label) = label.with_condition(&reported.type_) {
+                let is_true = reported.status == "True";
+                self.0.conditions.get_or_create(&label).set(is_true.into());
             }
         }
         if status.backup.is_none()
-            && let Some(label) = label.of(condition::BACKUP_HEALTHY)
+            && let Some(label) = label.with_condition(condition::BACKUP_HEALTHY)
         {
             self.0.conditions.remove(&label);
         }
-        let began = status.operation.as_ref();
-        let began = began.map_or(0, |operation| operation.started_at.0.as_second());
-        self.0.operations.get_or_create(&label).set(began);
-        let due = status.backup.as_ref().and_then(|of| of.next_base.as_ref());
-        let due = due.map_or(0, |due| due.0.as_second());
+
+        let started_at = status
+            .operation
+            .as_ref()
+            .map_or(0, |operation| operation.started_at.0.as_second());
+        self.0.operations.get_or_create(&label).set(started_at);
+        let due = status
+            .backup
+            .as_ref()
+            .and_then(|backup| backup.next_base.as_ref())
+            .map_or(0, |due| due.0.as_second());
         self.0.next_bases.get_or_create(&label).set(due);
+
         if let Some(phase) = status.phase {
             let mut known = self.0.known.lock();
             known.insert((label.namespace, label.name), phase);
@@ -278,7 +257,10 @@ impl Telemetry {
         self.0.ready_members.remove(&label);
         self.0.operations.remove(&label);
         self.0.next_bases.remove(&label);
-        for label in condition::ALL.iter().filter_map(|name| label.of(name)) {
+        for label in condition::ALL
+            .iter()
+            .filter_map(|name| label.with_condition(name))
+        {
             self.0.conditions.remove(&label);
         }
         let mut known = self.0.known.lock();
@@ -320,7 +302,8 @@ impl Telemetry {
 
     /// `/metrics`, `/livez` and `/readyz`.
     pub fn router(&self) -> Router {
-        let (metrics, readiness) = (self.clone(), self.clone());
+        let metrics = self.clone();
+        let readiness = self.clone();
         let content = "application/openmetrics-text; version=1.0.0; charset=utf-8";
         Router::new()
             .route(
@@ -342,6 +325,13 @@ impl Telemetry {
                 }),
             )
     }
+}
+
+/// Creates a metric and registers it.
+fn register<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+    let metric = M::default();
+    registry.register(name, help, metric.clone());
+    metric
 }
 
 /// The resident memory of this process, in bytes.
@@ -393,25 +383,25 @@ where
         let method = request.method().to_string();
         let uri = request.uri().clone();
         let requests = self.telemetry.0.requests.clone();
-        let answer = self.inner.call(request);
+        let status = self.inner.call(request);
         async move {
             // Only this future runs in the caller's task, and so in its trace.
             let part = spans::request(|| {
                 let path = attribute("url.path", uri.path().to_owned());
-                let asked = attribute("http.request.method", method.clone());
-                (method.clone(), [asked, path])
+                let http_method = attribute("http.request.method", method.clone());
+                (method.clone(), [http_method, path])
             });
-            let answer = answer.await;
-            let code = match &answer {
+            let status = status.await;
+            let code = match &status {
                 Ok(response) => response.status().as_str().to_owned(),
                 Err(_) => "error".to_owned(),
             };
-            if let Ok(response) = &answer {
+            if let Ok(response) = &status {
                 let code = i64::from(response.status().as_u16());
                 part.add_attribute(|| attribute("http.response.status_code", code));
             }
             requests.get_or_create(&RequestLabel { method, code }).inc();
-            answer
+            status
         }
         .boxed()
     }
@@ -424,7 +414,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_that_is_gone_leaves_no_series() {
+    fn deleted_cluster_leaves_no_series() {
         let telemetry = Telemetry::new();
         let status = EtcdClusterStatus {
             phase: Some(Phase::Running),
@@ -443,7 +433,7 @@ mod tests {
 
     /// The page has a row for each metric family: its name in queries, its labels and its help text.
     #[test]
-    fn the_page_has_every_metric() {
+    fn every_metric_is_documented() {
         let telemetry = Telemetry::new();
         let status = serde_json::from_value(json!({
             "phase": "Running",
@@ -461,6 +451,7 @@ mod tests {
             code: String::new(),
         };
         telemetry.0.requests.get_or_create(&request).inc();
+
         let text = telemetry.text();
         let mut rows = Vec::new();
         for family in text.split("# HELP ").skip(1) {
@@ -469,13 +460,13 @@ mod tests {
             let counts = series.starts_with(&format!("# TYPE {name} counter"));
             let labels = series.lines().find(|line| !line.starts_with('#')).unwrap();
             let labels = labels.split_once('{').map_or("", |(_, labels)| labels);
-            let labels = labels
+            let labels: Vec<String> = labels
                 .split("\",")
-                .filter_map(|label| label.split_once('='));
-            let labels = labels
+                .filter_map(|label| label.split_once('='))
                 .map(|(label, _)| label)
-                .filter(|label| *label != "le");
-            let labels: Vec<String> = labels.map(|label| format!("`{label}`")).collect();
+                .filter(|label| *label != "le")
+                .map(|label| format!("`{label}`"))
+                .collect();
             let total = if counts { "_total" } else { "" };
             let help = help.trim_end_matches('.');
             rows.push(format!(
@@ -483,6 +474,7 @@ mod tests {
                 labels.join(", ")
             ));
         }
+
         let page = include_str!("../../docs/metrics.md");
         let documented: Vec<&str> = page
             .lines()

@@ -3,10 +3,9 @@
 use std::time::{Duration, Instant};
 
 use e2e::{Kind, Server};
-use operator::{
-    etcd::{CallOutcome, Entry, Etcd, Grpc, StatusReport},
-    pki::connect::Ports,
-};
+use mtls::connect::Ports;
+use operator::etcd::{CallOutcome, Etcd, Grpc};
+use planner::etcd::{Entry, StatusReport};
 
 /// Timeout for a response, and for a cluster to change its version.
 const LIMIT: Duration = Duration::from_secs(60);

@@ -8,14 +8,15 @@ use std::{
 };
 
 use jiff::{SignedDuration, Timestamp};
-use operator::{
-    names::Names,
+use mtls::{
+    connect::{ConnectionSettings, Dialer, Ports},
+    issue::{self, Use},
+};
+use planner::{
+    names::{Names, Side},
     pki::{
-        Authority, Certificate, Issuer, MemberCertificates, Pki, PresentedCertificates, Side,
-        Trust,
-        connect::{ConnectionSettings, Dialer, Ports},
-        issue::{self, LEAF_LIFE, Use},
-        subject_alt_names,
+        Authority, CaBundles, Certificate, Issuer, LEAF_LIFE, MemberCertificates, Pki,
+        PresentedCertificates, subject_alt_names,
     },
 };
 use tls::{Acceptor, Options, Pair, Tls};
@@ -31,7 +32,7 @@ fn names() -> Names {
         uid: "u".into(),
         identity: "u".into(),
         secure: true,
-        both: false,
+        accepts_tls_and_plaintext: false,
     }
 }
 
@@ -42,15 +43,15 @@ fn issuer(side: Side) -> Issuer {
 
 /// The PKI state of a cluster, as far as one member needs it.
 fn pki(client: Authority, peer: Authority) -> Pki {
-    let trust = Trust {
+    let trust = CaBundles {
         client: client.bundle(),
         peer: peer.bundle(),
-        ..Trust::default()
+        ..CaBundles::default()
     };
     Pki {
         client: Some(client),
         peer: Some(peer),
-        trust: Some(trust),
+        ca_bundles: Some(trust),
         ..Pki::default()
     }
 }
@@ -79,9 +80,7 @@ impl Member {
             let issuer = pki.authority(side).unwrap().current.clone().unwrap();
             let hosts =
                 subject_alt_names(&names(), 0, side, "cluster.local", &["db.example".into()]);
-            let minted = issuer
-                .sign("db-0", &hosts, Use::Member, now, LEAF_LIFE)
-                .unwrap();
+            let minted = issue::sign(&issuer, "db-0", &hosts, Use::Member, now, LEAF_LIFE).unwrap();
             assert!(issue::is_key_of(
                 &Certificate::read(&minted.certificate)[0],
                 &minted.key
@@ -98,7 +97,7 @@ impl Member {
                 (format!("{}.crt", side.leaf()), minted.certificate),
                 (
                     side.bundle_file().to_owned(),
-                    pki.trust.as_ref().unwrap().of(side).to_owned(),
+                    pki.ca_bundles.as_ref().unwrap().for_side(side).to_owned(),
                 ),
             ] {
                 fs::write(self.folder.path().join(file), text).unwrap();
@@ -293,7 +292,14 @@ fn keys_and_certificates_that_do_not_belong_together_are_no_ca() {
     let own = Issuer::read(&one.certificate, &one.key).unwrap();
     assert_eq!(format!("{:?}", own.key), "Key");
     let strange = BTreeSet::from(["no host\u{e4}".to_owned()]);
-    let refused = own.sign("db-0", &strange, Use::Member, Timestamp::now(), LEAF_LIFE);
+    let refused = issue::sign(
+        &own,
+        "db-0",
+        &strange,
+        Use::Member,
+        Timestamp::now(),
+        LEAF_LIFE,
+    );
     assert!(refused.is_err());
 }
 
@@ -309,12 +315,12 @@ fn a_ca_without_an_end_date_is_one() {
     let read = Certificate::read(&endless);
     assert_eq!(read.len(), 1, "it counts as none");
     let now = Timestamp::now();
-    assert!(read[0].until > now && read[0].renewal_time() > now && !read[0].is_early(now));
+    assert!(read[0].until > now && read[0].renewal_time() > now && !read[0].is_not_yet_valid(now));
     assert_eq!(read[0].pem().lines().count(), endless.lines().count());
     // It can sign, and its certificates expire normally.
     let issuer = Issuer::read(&endless, &key.serialize_pem()).unwrap();
     let hosts = BTreeSet::from(["db.example".to_owned()]);
-    let minted = issuer.sign("db", &hosts, Use::Member, now, LEAF_LIFE);
+    let minted = issue::sign(&issuer, "db", &hosts, Use::Member, now, LEAF_LIFE);
     let leaf = Certificate::read(&minted.unwrap().certificate).remove(0);
     assert!(leaf.until < now + LEAF_LIFE + SignedDuration::from_secs(1));
     // The status shows it.

@@ -53,16 +53,18 @@ use crds::{
 use jiff::Timestamp;
 use kube::{Client, CustomResourceExt};
 use operator::{
-    Error, Settings, kind,
+    Error, kind,
     lease::{Candidate, Fence, LENGTH},
-    names,
-    observe::Observed,
-    plan::{Plan, Step, plan},
     reconcile::{Context, Memories, PassOutcome, REST},
     telemetry::Telemetry,
-    versions::Release,
 };
 use parking_lot::Mutex;
+use planner::{
+    Settings, names,
+    observed::Observed,
+    plan::{Plan, Step, plan},
+    versions::Release,
+};
 use serde_json::json;
 use world::{Fate, Fault, Members, NAMESPACE, World};
 
@@ -153,7 +155,7 @@ fn settings() -> Settings {
         releases: RELEASES,
         cluster_domain: "cluster.local".into(),
         namespace: "cairn-system".into(),
-        everywhere: true,
+        watches_all_namespaces: true,
     }
 }
 
@@ -261,7 +263,7 @@ impl Run {
         let context = Context::new(client, members, settings, fence, Telemetry::new(), "model");
         let context = context.with_clock(Box::new(move || clock.lock().now()));
         let mints = world.lock().mints.clone();
-        let context = context.with_mint(Box::new(move |order, now| mints.mint(order, now)));
+        let context = context.with_issue_fn(Box::new(move |order, now| mints.mint(order, now)));
         context.with_planner(planner)
     }
 
@@ -1324,7 +1326,7 @@ fn the_kind_is_waited_for_and_an_older_one_is_refused_at_any_time() {
         let client = Client::new(api::Api(world.clone()), NAMESPACE);
         let put = |crd: serde_json::Value| {
             let mut world = world.lock();
-            let key = ("customresourcedefinitions", "", kind::CRD);
+            let key = ("customresourcedefinitions", "", planner::names::CRD);
             if world.store.get(key.0, key.1, key.2).is_none() {
                 world.store.create(key.0, key.1, crd);
             } else {
@@ -1421,9 +1423,9 @@ fn a_planner_that_founds_over_what_exists_is_caught() {
     let forgetful: Planner = |seen| {
         let mut seen = seen.clone();
         seen.status.cluster_id = None;
-        seen.list = None;
+        seen.member_list = None;
         for member in seen.members.values_mut() {
-            member.answer = None;
+            member.response = None;
             if let Some(volume) = &mut member.volume {
                 volume.cluster_id = None;
             }

@@ -15,9 +15,9 @@ use std::collections::BTreeMap;
 
 use crds::status::{Abandoned, OperationType, condition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use operator::{
+use planner::{
     etcd::{Member, SnapshotRoom},
-    observe::{NodeSeen, Observed},
+    observed::{Observed, ObservedNode},
     plan::{AT_REST, Facts, RULES, Step, plan},
 };
 use proptest::prelude::*;
@@ -39,7 +39,7 @@ fn settled(mut seen: Observed) -> (Observed, Step) {
         // The next observation depends on the status.
         seen.names
             .take_cover((&seen.spec, &seen.status), &[], false, false);
-        seen.template.cover = seen.template.cover.map(|_| seen.names.tls_mode());
+        seen.template.tls_mode = seen.template.tls_mode.map(|_| seen.names.tls_mode());
         note_covers(&mut seen);
     }
     panic!("the status does not come to rest: {:#?}", seen.status);
@@ -56,7 +56,7 @@ fn a_volume_without_room_for_a_snapshot_is_reported() {
     let with_room = |room: Option<SnapshotRoom>| {
         let mut seen = healthy_cluster(3);
         for member in seen.members.values_mut() {
-            if let Some(Ok(answer)) = &mut member.answer {
+            if let Some(Ok(answer)) = &mut member.response {
                 answer.snapshot_room = room;
             }
         }
@@ -83,10 +83,10 @@ fn a_manually_added_member_causes_no_removal() {
             peer_urls: vec!["http://outside:2380".into()],
             learner,
         };
-        seen.list.as_mut().unwrap().push(outside);
+        seen.member_list.as_mut().unwrap().push(outside);
         seen.budget.as_mut().unwrap().min_available = if learner { 2 } else { 3 };
         // A member restarts.
-        seen.members.get_mut(&1).unwrap().answer = Some(Err("cannot connect".into()));
+        seen.members.get_mut(&1).unwrap().response = Some(Err("cannot connect".into()));
         let (seen, step) = settled(seen);
         assert_eq!((stalled(&seen), step), (Some("UnknownMember"), Step::Rest));
     }
@@ -96,12 +96,12 @@ fn a_manually_added_member_causes_no_removal() {
 #[test]
 fn a_new_member_with_the_name_of_a_removed_one_is_unknown() {
     let mut seen = settled(healthy_cluster(3)).0;
-    let list = seen.list.as_mut().unwrap();
+    let list = seen.member_list.as_mut().unwrap();
     (list[1].id, list[1].peer_urls) = (77, vec!["http://outside:2380".into()]);
     let facts = Facts::of(&seen);
     assert!(facts.is_removed(1) && facts.unknown_members().count() == 1);
     // The same member with another URL.
-    seen.list.as_mut().unwrap()[1].id = 2;
+    seen.member_list.as_mut().unwrap()[1].id = 2;
     let facts = Facts::of(&seen);
     assert!(!facts.is_removed(1) && facts.unknown_members().count() == 0);
 }
@@ -112,11 +112,11 @@ fn a_learner_that_has_caught_up_is_not_given_up_for_another_one() {
     for caught_up in [true, false] {
         let mut seen = healthy_cluster(2);
         seen.spec.replicas = 3;
-        seen.list.as_mut().unwrap()[1].learner = true;
+        seen.member_list.as_mut().unwrap()[1].learner = true;
         let learner = seen.members.get_mut(&1).unwrap();
         learner.set.as_mut().unwrap().serving = false;
         learner.pod.as_mut().unwrap().serving = false;
-        let answer = learner.answer.as_mut().unwrap().as_mut().unwrap();
+        let answer = learner.response.as_mut().unwrap().as_mut().unwrap();
         answer.raft_index = if caught_up { 100 } else { 10 };
         seen.status.abandoned = Some(Abandoned {
             count: 8,
@@ -152,19 +152,19 @@ fn a_learner_that_has_caught_up_is_not_given_up_for_another_one() {
 fn a_change_ends_no_pod_whose_node_is_out_of_reach() {
     for (ready, unheard) in [(true, false), (false, false), (true, true)] {
         let mut seen = healthy_cluster(3);
-        seen.list = None;
-        let node = NodeSeen {
+        seen.member_list = None;
+        let node = ObservedNode {
             ready,
-            ..NodeSeen::default()
+            ..ObservedNode::default()
         };
         seen.nodes.insert("node-0".into(), node);
         for member in seen.members.values_mut() {
-            member.answer = Some(Err("cannot connect".into()));
-            member.set.as_mut().unwrap().made = made("other");
+            member.response = Some(Err("cannot connect".into()));
+            member.set.as_mut().unwrap().template = made("other");
             let pod = member.pod.as_mut().unwrap();
-            pod.made = made("other");
+            pod.template = made("other");
             (pod.ready, pod.since, pod.node) = (false, Some(ago(10)), Some("node-0".into()));
-            pod.unheard = unheard;
+            pod.was_ready_before_node_loss = unheard;
         }
         let (_, step) = settled(seen);
         let reached = ready && !unheard;
@@ -179,16 +179,16 @@ fn a_change_ends_no_pod_whose_node_is_out_of_reach() {
 #[test]
 fn every_reason_has_its_words() {
     let page = include_str!("../../docs/conditions.md");
-    let sources = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let folders = ["plan", "plan/certificates"].map(|folder| sources.join(folder));
-    let folders = folders.into_iter().filter(|folder| folder.exists());
-    let files = folders.flat_map(|folder| std::fs::read_dir(folder).unwrap());
+    let sources = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("planner/src");
+    let folders = ["plan", "plan/certificates", "plan/report"].map(|folder| sources.join(folder));
+    let files = folders
+        .iter()
+        .flat_map(|folder| std::fs::read_dir(folder).unwrap());
     let files = files.map(|entry| entry.unwrap().path());
     let files = files.filter(|path| path.is_file() && !path.ends_with("step.rs"));
     let more = [
         "plan.rs",
-        "report.rs",
-        "pki/external.rs",
+        "../../src/observe/certificates.rs",
         "access/plan.rs",
         "access/settings.rs",
     ]

@@ -17,7 +17,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use crds::manifests::{SCHEMA, SCHEMA_ANNOTATION};
-use operator::kind::CRD;
+use planner::names::CRD;
 use serde_json::{Value, json};
 
 /// Timeout for the process on a busy machine.

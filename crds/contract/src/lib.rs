@@ -209,9 +209,9 @@ impl Record {
     pub fn parse(text: &str) -> Result<Self, String> {
         let record: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         let id = &record.record_id;
-        let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-        let named = (1..=MAX_RECORD_ID).contains(&id.len()) && !id.starts_with('.');
-        if named && id.chars().all(plain) {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+        let is_valid_name = (1..=MAX_RECORD_ID).contains(&id.len()) && !id.starts_with('.');
+        if is_valid_name && id.chars().all(is_allowed) {
             Ok(record)
         } else {
             Err(format!(
@@ -292,15 +292,15 @@ pub fn decide_start(disk: &Disk, record: Option<&Record>, used: bool, pod: &Pod)
         return Decision::Refuse(refusal);
     }
     // A record for another member or cluster is ignored: the mount may be stale or wrong.
-    let for_us =
+    let is_for_member =
         |record: &&Record| record.cluster_uid == pod.cluster_uid && record.member == pod.member;
-    match (disk.data, record.filter(for_us), record) {
-        (true, own, _) => with_data(disk, own, pod),
+    match (disk.data, record.filter(is_for_member), record) {
+        (true, own_record, _) => with_data(disk, own_record, pod),
         (false, None, Some(other)) => Decision::Wait(format!(
             "the disk is empty and the record is for member {} of the cluster with UID {}",
             other.member, other.cluster_uid
         )),
-        (false, own, _) => without_data(own, used, pod),
+        (false, own_record, _) => without_data(own_record, used, pod),
     }
 }
 
@@ -333,21 +333,21 @@ fn refuse_foreign_disk(disk: &Disk, pod: &Pod) -> Option<Refusal> {
 
 fn with_data(disk: &Disk, record: Option<&Record>, pod: &Pod) -> Decision {
     let identity = disk.identity.as_ref();
-    let forcing = identity.and_then(|own| own.forcing.clone());
+    let forcing = identity.and_then(|identity| identity.forcing.clone());
     let held = record.is_some_and(|record| record.action == Action::Hold);
-    if let Some(begun) = forcing.filter(|_| !held) {
-        return Decision::Force(begun);
+    if let Some(record_id) = forcing.filter(|_| !held) {
+        return Decision::Force(record_id);
     }
     let Some(record) = record else {
         return Decision::Run;
     };
-    let done = identity.and_then(|own| own.last_record_id.as_ref());
-    let own = record.member_pod_uid.as_ref();
+    let last_record_id = identity.and_then(|identity| identity.last_record_id.as_ref());
+    let pod_uid = record.member_pod_uid.as_ref();
     match record.action {
         Action::Hold => Decision::Wait("the operator holds this member".to_owned()),
-        _ if done == Some(&record.record_id) => Decision::Run,
+        _ if last_record_id == Some(&record.record_id) => Decision::Run,
         Action::Restore => Decision::Refuse(Refusal::Unsupported("restore")),
-        Action::ForceNew if own.is_none_or(|uid| *uid == pod.uid) => {
+        Action::ForceNew if pod_uid.is_none_or(|uid| *uid == pod.uid) => {
             Decision::Force(record.record_id.clone())
         }
         Action::ForceNew => Decision::Wait("the record is for another pod".to_owned()),
@@ -359,7 +359,7 @@ fn without_data(record: Option<&Record>, used: bool, pod: &Pod) -> Decision {
     let Some(record) = record else {
         return Decision::Wait("the disk is empty and there is no record yet".to_owned());
     };
-    let own = record.member_pod_uid.as_ref() == Some(&pod.uid);
+    let is_for_pod = record.member_pod_uid.as_ref() == Some(&pod.uid);
     let lost = |record: &str| {
         Decision::Refuse(Refusal::DataLost {
             record: record.to_owned(),
@@ -369,9 +369,9 @@ fn without_data(record: Option<&Record>, used: bool, pod: &Pod) -> Decision {
         Action::Hold => Decision::Wait("the operator has not said yet how to begin".to_owned()),
         Action::Run => lost("run"),
         Action::ForceNew => lost("force-new"),
-        Action::New | Action::Join if own && used => lost("done"),
-        Action::New | Action::Join if own => Decision::Begin,
-        Action::Restore if own => Decision::Refuse(Refusal::Unsupported("restore")),
+        Action::New | Action::Join if is_for_pod && used => lost("done"),
+        Action::New | Action::Join if is_for_pod => Decision::Begin,
+        Action::Restore if is_for_pod => Decision::Refuse(Refusal::Unsupported("restore")),
         _ => Decision::Wait("the record is for another pod".to_owned()),
     }
 }
@@ -400,7 +400,7 @@ mod tests {
         }
     }
 
-    fn own() -> Identity {
+    fn own_identity() -> Identity {
         Identity {
             cluster_uid: "cluster".into(),
             member: "db-0".into(),
@@ -411,8 +411,9 @@ mod tests {
         }
     }
 
-    /// The decision in a word.
-    fn word(disk: &Disk, record: Option<&Record>, used: bool) -> String {
+    /// The decision in a word, or the exit code of a refusal: 64 for lost data, 65 for foreign data, 67 for an
+    /// unsupported action.
+    fn decide(disk: &Disk, record: Option<&Record>, used: bool) -> String {
         match decide_start(disk, record, used, &pod()) {
             Decision::Run => "run".into(),
             Decision::Begin => "begin".into(),
@@ -423,12 +424,12 @@ mod tests {
     }
 
     #[test]
-    fn own_data_run_whatever_the_record_says_unless_it_holds() {
+    fn existing_data_run_unless_record_holds() {
         let disk = Disk {
             data: true,
-            identity: Some(own()),
+            identity: Some(own_identity()),
         };
-        assert_eq!(word(&disk, None, false), "run");
+        assert_eq!(decide(&disk, None, false), "run");
         for (action, expected) in [
             (Action::New, "run"),
             (Action::Join, "run"),
@@ -438,15 +439,15 @@ mod tests {
         ] {
             for pod in [None, Some("pod"), Some("other")] {
                 let record = record(action, pod);
-                assert_eq!(word(&disk, Some(&record), false), expected, "{action:?}");
-                assert_eq!(word(&disk, Some(&record), true), expected, "{action:?}");
+                assert_eq!(decide(&disk, Some(&record), false), expected, "{action:?}");
+                assert_eq!(decide(&disk, Some(&record), true), expected, "{action:?}");
             }
         }
     }
 
     #[test]
-    fn what_was_done_once_is_not_done_again() {
-        let mut identity = own();
+    fn executed_record_is_not_repeated() {
+        let mut identity = own_identity();
         identity.last_record_id = Some("r1".into());
         let disk = Disk {
             data: true,
@@ -454,17 +455,17 @@ mod tests {
         };
         for action in [Action::Restore, Action::ForceNew] {
             assert_eq!(
-                word(&disk, Some(&record(action, Some("pod"))), false),
+                decide(&disk, Some(&record(action, Some("pod"))), false),
                 "run"
             );
         }
     }
 
     #[test]
-    fn a_member_goes_on_alone_when_a_record_says_so_and_ends_what_it_has_begun() {
+    fn force_new_starts_and_resumes_after_crash() {
         let mut disk = Disk {
             data: true,
-            identity: Some(own()),
+            identity: Some(own_identity()),
         };
         for (pod, expected) in [
             (None, "force r1"),
@@ -472,87 +473,87 @@ mod tests {
             (Some("other"), "wait"),
         ] {
             let force = record(Action::ForceNew, pod);
-            assert_eq!(word(&disk, Some(&force), false), expected);
+            assert_eq!(decide(&disk, Some(&force), false), expected);
             // A new cluster cannot be forced without data.
-            assert_eq!(word(&Disk::default(), Some(&force), false), "64");
+            assert_eq!(decide(&Disk::default(), Some(&force), false), "64");
         }
         disk.identity.as_mut().unwrap().forcing = Some("r0".into());
-        assert_eq!(word(&disk, None, false), "force r0");
+        assert_eq!(decide(&disk, None, false), "force r0");
         for action in [Action::Run, Action::ForceNew, Action::Join] {
             let record = record(action, None);
-            assert_eq!(word(&disk, Some(&record), false), "force r0");
+            assert_eq!(decide(&disk, Some(&record), false), "force r0");
         }
         let hold = record(Action::Hold, None);
-        assert_eq!(word(&disk, Some(&hold), false), "wait");
+        assert_eq!(decide(&disk, Some(&hold), false), "wait");
     }
 
     #[test]
     fn foreign_data_are_never_touched() {
-        let mut strangers = vec![None];
+        let mut foreign_identities = vec![None];
         for change in [
             |identity: &mut Identity| identity.cluster_uid = "old".into(),
             |identity: &mut Identity| identity.member = "db-1".into(),
         ] {
-            let mut identity = own();
+            let mut identity = own_identity();
             change(&mut identity);
-            strangers.push(Some(identity));
+            foreign_identities.push(Some(identity));
         }
-        for identity in strangers {
+        for identity in foreign_identities {
             let disk = Disk {
                 data: true,
                 identity,
             };
             for action in [Action::New, Action::Join, Action::Run, Action::Hold] {
                 let record = record(action, Some("pod"));
-                assert_eq!(word(&disk, Some(&record), false), "65", "{disk:?}");
+                assert_eq!(decide(&disk, Some(&record), false), "65", "{disk:?}");
             }
-            assert_eq!(word(&disk, None, false), "65");
+            assert_eq!(decide(&disk, None, false), "65");
         }
     }
 
     #[test]
-    fn an_empty_disk_begins_once_and_only_in_the_pod_that_is_named() {
+    fn empty_disk_bootstraps_once_in_named_pod() {
         // An identity without data is left by a crash between writing the two.
-        for identity in [None, Some(own())] {
+        for identity in [None, Some(own_identity())] {
             let disk = Disk {
                 data: false,
                 identity,
             };
             for action in [Action::New, Action::Join] {
                 let named = record(action, Some("pod"));
-                assert_eq!(word(&disk, Some(&named), false), "begin");
-                assert_eq!(word(&disk, Some(&named), true), "64");
+                assert_eq!(decide(&disk, Some(&named), false), "begin");
+                assert_eq!(decide(&disk, Some(&named), true), "64");
                 for other in [None, Some("other")] {
                     let other = record(action, other);
-                    assert_eq!(word(&disk, Some(&other), false), "wait");
+                    assert_eq!(decide(&disk, Some(&other), false), "wait");
                 }
             }
         }
     }
 
     #[test]
-    fn an_empty_disk_that_should_hold_data_is_said_at_once() {
+    fn empty_disk_with_run_record_is_refused() {
         for pod in [None, Some("pod"), Some("other")] {
             let run = record(Action::Run, pod);
-            assert_eq!(word(&Disk::default(), Some(&run), false), "64");
+            assert_eq!(decide(&Disk::default(), Some(&run), false), "64");
         }
     }
 
     #[test]
-    fn an_empty_disk_waits_for_a_record_of_its_own() {
-        assert_eq!(word(&Disk::default(), None, false), "wait");
+    fn empty_disk_waits_for_own_record() {
+        assert_eq!(decide(&Disk::default(), None, false), "wait");
         let hold = record(Action::Hold, Some("pod"));
-        assert_eq!(word(&Disk::default(), Some(&hold), false), "wait");
-        let mut strange = record(Action::New, Some("pod"));
-        strange.cluster_uid = "other".into();
-        assert_eq!(word(&Disk::default(), Some(&strange), false), "wait");
-        let mut strange = record(Action::Run, Some("pod"));
-        strange.member = "db-1".into();
-        assert_eq!(word(&Disk::default(), Some(&strange), false), "wait");
+        assert_eq!(decide(&Disk::default(), Some(&hold), false), "wait");
+        let mut foreign = record(Action::New, Some("pod"));
+        foreign.cluster_uid = "other".into();
+        assert_eq!(decide(&Disk::default(), Some(&foreign), false), "wait");
+        let mut foreign = record(Action::Run, Some("pod"));
+        foreign.member = "db-1".into();
+        assert_eq!(decide(&Disk::default(), Some(&foreign), false), "wait");
     }
 
     #[test]
-    fn the_record_is_the_json_that_both_sides_agreed_on() {
+    fn record_round_trips_as_json() {
         let text = r#"{"recordID":"r1","clusterUID":"cluster","member":"db-0","action":"new","memberPodUID":"pod","initialCluster":"db-0=http://db-0:2380","token":"t"}"#;
         let record = Record::parse(text).unwrap();
         assert_eq!(serde_json::to_string(&record).unwrap(), text);
@@ -562,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_newer_operator_adds_is_read_over_and_what_is_no_record_is_refused() {
+    fn parse_ignores_unknown_fields_and_refuses_invalid_records() {
         let text = r#"{"recordID":"r1","clusterUID":"c","member":"m","action":"run","later":[1]}"#;
         assert_eq!(Record::parse(text).unwrap().action, Action::Run);
         assert_eq!(Record::parse(text).unwrap().bootstrap_settings(), None);

@@ -11,7 +11,7 @@ const ENGINE: u64 = 2;
 /// Size of the received file as a multiple of the database.
 const FILE: u64 = 1;
 /// Space for the log, the ballast, and the free space below which a member refuses writes.
-const BESIDE: u64 = 512 << 20;
+const OVERHEAD_BYTES: u64 = 512 << 20;
 /// A received engine needs a tenth more than its files: for its log, and for its first compactions.
 const RESERVE: u64 = 10;
 
@@ -51,7 +51,7 @@ pub fn of_disk(bytes: u64, transfer: Transfer) -> u64 {
         Transfer::Database => 2 * ENGINE + FILE,
         Transfer::EngineFiles => 2 * ENGINE,
     };
-    bytes.saturating_mul(parts).saturating_add(BESIDE)
+    bytes.saturating_mul(parts).saturating_add(OVERHEAD_BYTES)
 }
 
 #[cfg(test)]
@@ -64,10 +64,10 @@ mod tests {
     fn a_disk_of_this_size_can_install_a_snapshot() {
         for (transfer, parts) in [(Transfer::Database, 5), (Transfer::EngineFiles, 4)] {
             let disk = of_disk(GIB, transfer);
-            assert_eq!(disk, parts * GIB + BESIDE);
+            assert_eq!(disk, parts * GIB + OVERHEAD_BYTES);
             let engine = GIB * ENGINE;
             assert!(disk - engine > to_receive(GIB, engine, transfer));
-            assert_eq!(of_disk(0, transfer), BESIDE);
+            assert_eq!(of_disk(0, transfer), OVERHEAD_BYTES);
             assert_eq!(of_disk(u64::MAX, transfer), u64::MAX);
             assert_eq!(to_receive(u64::MAX, u64::MAX, transfer), u64::MAX);
         }

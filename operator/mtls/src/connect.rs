@@ -16,6 +16,11 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use planner::{
+    names::{CLIENT_PORT, METRICS_PORT, PEER_PORT, Side},
+    observed::Observed,
+    pki::{Certificate, Issuer, Pair, Pki, Port, PresentedCertificates},
+};
 use rustls_pki_types::ServerName;
 use tls::ClientConfig;
 use tokio::{
@@ -26,29 +31,23 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-use crate::names::{CLIENT_PORT, METRICS_PORT, PEER_PORT};
-
-use super::{
-    Certificate, Issuer, Pki, Port, PresentedCertificates, Side,
-    external::Pair,
-    issue::{OWN_LIFE, Use},
-};
+use crate::issue::{OWN_LIFE, Use, sign};
 
 /// Common name of the operator's client certificate. With authentication enabled, etcd treats it as the user `root`.
-pub(super) const ROOT: &str = "root";
+pub const ROOT: &str = "root";
 /// Maximum size of a metrics page.
 const MAX_PAGE_BYTES: usize = 8 << 20;
 /// Timeout for connecting to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The metric with the hash of a member's CA bundle.
-const BUNDLE: &str = "cairn_tls_bundle_info{";
+const BUNDLE_METRIC: &str = "cairn_tls_bundle_info{";
 
 /// The connection settings for the members of one cluster. The default is without TLS.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionSettings {
     secure: Option<Arc<TlsSettings>>,
     /// Whether members are called without TLS although some have certificates, while TLS is switched on or off.
-    plainly: bool,
+    use_plaintext: bool,
 }
 
 #[derive(Debug)]
@@ -65,9 +64,9 @@ struct Signers {
     /// The CA bundle, in PEM form.
     trusted: String,
     /// The newest usable external certificate.
-    given: Option<Pair>,
+    external: Option<Pair>,
     /// An external certificate that all members accept. It is used when the cluster has no CA of its own.
-    taken: Option<Pair>,
+    accepted: Option<Pair>,
     current: Option<Issuer>,
     /// The newest CA. A member that accepts its certificate trusts it.
     newest: Option<Issuer>,
@@ -76,36 +75,45 @@ struct Signers {
 impl Signers {
     fn of(pki: &Pki, side: Side) -> Self {
         let trusted = pki.bundle(side).unwrap_or_default();
-        if let Some(given) = pki.given.get(&side) {
+        if let Some(external) = pki.external.get(&side) {
             // Also trust the published CAs: members present their certificates until they get new ones.
-            let published = pki.trust.as_ref().map(|trust| trust.of(side));
-            let own = pki.authority(side);
-            let own = own.and_then(|authority| authority.current.clone());
+            let published = pki.ca_bundles.as_ref().map(|trust| trust.for_side(side));
+            let own_ca = pki
+                .authority(side)
+                .and_then(|authority| authority.current.clone());
             // External certificates may change before members can follow. Members then accept only the previous one.
-            let last = pki.caller.as_ref().filter(|_| side == Side::Client);
-            let last = last.and_then(|caller| caller.pair.as_ref());
-            let alone = own.is_none().then_some(&given.caller);
-            let newest = if given.problem.is_none() {
-                Some(&given.caller)
+            let last_accepted = pki
+                .operator_client
+                .as_ref()
+                .filter(|_| side == Side::Client)
+                .and_then(|caller| caller.pair.as_ref());
+            let only_choice = own_ca.is_none().then_some(&external.operator_client);
+            let newest = if external.problem.is_none() {
+                Some(&external.operator_client)
             } else {
-                last.or(alone)
+                last_accepted.or(only_choice)
             };
             return Self {
                 trusted: trusted + published.unwrap_or_default(),
-                given: newest.cloned(),
-                taken: last.or(alone).filter(|_| own.is_none()).cloned(),
-                current: own.clone(),
-                newest: own,
+                external: newest.cloned(),
+                accepted: last_accepted
+                    .or(only_choice)
+                    .filter(|_| own_ca.is_none())
+                    .cloned(),
+                current: own_ca.clone(),
+                newest: own_ca,
             };
         }
+
         let Some(authority) = pki.authority(side) else {
             return Self::default();
         };
-        let (current, next) = (&authority.current, &authority.next);
+        let current = &authority.current;
+        let next = &authority.next;
         Self {
             trusted,
-            given: None,
-            taken: None,
+            external: None,
+            accepted: None,
             current: current.as_ref().or(next.as_ref()).cloned(),
             newest: next.as_ref().or(current.as_ref()).cloned(),
         }
@@ -113,6 +121,22 @@ impl Signers {
 }
 
 impl ConnectionSettings {
+    /// The settings for an observed cluster.
+    pub fn for_cluster(observed: &Observed) -> Self {
+        let names = &observed.names;
+        if !names.tls_mode().has_certificates() {
+            return Self::default();
+        }
+        let hosts = observed.members.iter().filter_map(|(number, member)| {
+            let address = member.pod.as_ref()?.ip.clone()?;
+            Some((address, names.host(*number)))
+        });
+        Self {
+            use_plaintext: !names.secure,
+            ..Self::new(hosts.collect(), &observed.pki)
+        }
+    }
+
     /// Settings for members with certificates. `hosts` has their DNS names by pod IP.
     pub fn new(hosts: BTreeMap<String, String>, pki: &Pki) -> Self {
         let secure = TlsSettings {
@@ -122,39 +146,33 @@ impl ConnectionSettings {
         };
         Self {
             secure: Some(Arc::new(secure)),
-            plainly: false,
-        }
-    }
-
-    /// The same settings without TLS, because not all members accept it.
-    pub fn without_tls(self) -> Self {
-        Self {
-            plainly: true,
-            ..self
+            use_plaintext: false,
         }
     }
 
     /// Whether members are called with TLS.
     pub fn is_secure(&self) -> bool {
-        self.secure.is_some() && !self.plainly
+        self.secure.is_some() && !self.use_plaintext
     }
 
     /// The etcd user that the operator is with authentication: the common name of its client certificate.
     pub fn user(&self) -> String {
         let signers = self.secure.as_ref().map(|secure| &secure.client);
-        let Some(given) = signers.and_then(|signers| signers.external_pair(false)) else {
+        let Some(external) = signers.and_then(|signers| signers.external_pair(false)) else {
             return ROOT.to_owned();
         };
-        let shown = Certificate::read(&given.certificates).into_iter().next();
-        shown.map(|shown| shown.name).unwrap_or_default()
+        let presented = Certificate::read(&external.certificates).into_iter().next();
+        presented
+            .map(|presented| presented.name)
+            .unwrap_or_default()
     }
 
     /// The name of the CA that signs the operator's certificate for one side: the current CA, or the newest.
     pub fn issuer(&self, side: Side, newest: bool) -> Option<String> {
         let signers = self.secure.as_ref()?.signers(side);
-        if let Some(given) = signers.external_pair(newest) {
-            let shown = Certificate::read(&given.certificates).into_iter().next();
-            return shown.map(|shown| shown.issuer);
+        if let Some(external) = signers.external_pair(newest) {
+            let presented = Certificate::read(&external.certificates).into_iter().next();
+            return presented.map(|presented| presented.issuer);
         }
         let issuer = signers.issuer(newest)?;
         Some(issuer.certificate.name.clone())
@@ -174,9 +192,9 @@ impl Signers {
     /// The external certificate to present, if any.
     fn external_pair(&self, newest: bool) -> Option<&Pair> {
         if newest {
-            self.given.as_ref()
+            self.external.as_ref()
         } else {
-            self.taken.as_ref()
+            self.accepted.as_ref()
         }
     }
 
@@ -215,7 +233,7 @@ impl Default for Ports {
 #[derive(Clone, Debug, Default)]
 pub struct Dialer {
     ports: Ports,
-    reach: ConnectionSettings,
+    settings: ConnectionSettings,
     configs: Arc<Mutex<HashMap<String, CachedConfig>>>,
 }
 
@@ -229,8 +247,8 @@ impl CachedConfig {
     /// Whether it can still be used. One with more time left than a new one was created with a clock that was ahead,
     /// and members do not accept it yet.
     fn is_fresh(&self, now: Timestamp) -> bool {
-        let left = self.until.duration_since(now);
-        left.is_positive() && left <= OWN_LIFE / 2
+        let remaining = self.until.duration_since(now);
+        remaining.is_positive() && remaining <= OWN_LIFE / 2
     }
 }
 
@@ -244,10 +262,10 @@ impl Dialer {
     }
 
     /// Returns a dialer with the connection settings of one cluster.
-    pub fn for_cluster(&self, reach: &ConnectionSettings) -> Self {
+    pub fn for_cluster(&self, settings: &ConnectionSettings) -> Self {
         Self {
             ports: self.ports,
-            reach: reach.clone(),
+            settings: settings.clone(),
             configs: Arc::clone(&self.configs),
         }
     }
@@ -267,20 +285,23 @@ impl Dialer {
         let Some(issuer) = signers.issuer(newest) else {
             return Err("no CA is available to sign the operator's client certificate".to_owned());
         };
+
         let now = Timestamp::now();
         // CA names are unique.
-        let names = Certificate::read(&signers.trusted).into_iter();
-        let names: Vec<String> = names.map(|trusted| trusted.sha256()).collect();
-        let key = format!("{} {}", issuer.certificate.sha256(), names.join(" "));
+        let fingerprints: Vec<String> = Certificate::read(&signers.trusted)
+            .into_iter()
+            .map(|trusted| trusted.sha256())
+            .collect();
+        let key = format!("{} {}", issuer.certificate.sha256(), fingerprints.join(" "));
         let mut configs = self.configs.lock();
         configs.retain(|_, cached| cached.is_fresh(now));
         if let Some(cached) = configs.get(&key) {
             return Ok(Arc::clone(&cached.config));
         }
-        let minted = issuer
-            .sign(ROOT, &BTreeSet::new(), Use::Client, now, OWN_LIFE)
+
+        let issued = sign(issuer, ROOT, &BTreeSet::new(), Use::Client, now, OWN_LIFE)
             .map_err(|error| error.to_string())?;
-        let config = tls::client_config(&signers.trusted, &minted.certificate, &minted.key)
+        let config = tls::client_config(&signers.trusted, &issued.certificate, &issued.key)
             .map_err(|error| error.to_string())?;
         let until = now.checked_add(OWN_LIFE / 2).unwrap_or(now);
         let new = CachedConfig {
@@ -303,11 +324,13 @@ impl Dialer {
             address.to_owned()
         };
         let port = self.ports.client;
-        let endpoint = Endpoint::from_shared(format!("http://{host}:{port}"));
-        let endpoint = endpoint.map_err(|error| failed(error.to_string()))?;
-        let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(limit);
-        let secure = self.reach.secure.as_ref();
-        let Some(secure) = secure.filter(|_| self.reach.is_secure()) else {
+        let endpoint = Endpoint::from_shared(format!("http://{host}:{port}"))
+            .map_err(|error| failed(error.to_string()))?
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(limit);
+
+        let secure = self.settings.secure.as_ref();
+        let Some(secure) = secure.filter(|_| self.settings.is_secure()) else {
             let connected = endpoint.connect().await;
             return connected.map_err(|error| failed(format!("cannot connect: {error}")));
         };
@@ -318,14 +341,14 @@ impl Dialer {
     }
 
     /// Reads a page from the metrics port of a pod.
-    pub(crate) async fn metrics_page(
+    pub async fn metrics_page(
         &self,
         address: &str,
         path: &str,
         limit: Duration,
     ) -> Result<String, String> {
         with_timeout(limit, async {
-            page(connect(address, self.ports.metrics).await?, address, path).await
+            fetch_page(connect(address, self.ports.metrics).await?, address, path).await
         })
         .await
     }
@@ -341,28 +364,29 @@ impl Dialer {
         address: &str,
         limit: Duration,
     ) -> Result<PresentedCertificates, String> {
-        let Some(secure) = &self.reach.secure else {
+        let Some(secure) = &self.settings.secure else {
             return Err("the member does not use TLS".to_owned());
         };
         let page = self.metrics_page(address, "/metrics", limit).await?;
-        let mut shown = PresentedCertificates {
+        let mut presented = PresentedCertificates {
             client: bundle_hash(&page, Side::Client),
             peer: bundle_hash(&page, Side::Peer),
         };
-        if shown == PresentedCertificates::default() {
+        if presented == PresentedCertificates::default() {
             return Err("the member does not report its CA bundles yet".to_owned());
         }
-        let seen = async |side: Side, port: u16| {
+
+        let fetch_hash = async |side: Side, port: u16| {
             let certificate = self.certificate(secure, address, side, port);
             with_timeout(limit, certificate).await.unwrap_or_default()
         };
         // Concurrently, because a member that waits for the others serves peers but leaves clients waiting.
-        (shown.client.certificate, shown.peer.certificate) = join(
-            seen(Side::Client, self.ports.client),
-            seen(Side::Peer, self.ports.peer),
+        (presented.client.certificate, presented.peer.certificate) = join(
+            fetch_hash(Side::Client, self.ports.client),
+            fetch_hash(Side::Peer, self.ports.peer),
         )
         .await;
-        Ok(shown)
+        Ok(presented)
     }
 
     /// Fetches the clients that are connected to a member with a certificate, except the operator.
@@ -374,22 +398,27 @@ impl Dialer {
         address: &str,
         limit: Duration,
     ) -> Result<Vec<Client>, String> {
-        let Some(secure) = &self.reach.secure else {
+        let Some(secure) = &self.settings.secure else {
             return Err("the member does not use TLS".to_owned());
         };
         let name = secure.host(address)?;
         let config = self.config(secure, Side::Client, false)?;
         with_timeout(limit, async {
             let stream = connect(address, self.ports.client).await?;
-            let own = stream.local_addr().map_err(|error| error.to_string())?;
+            let local_address = stream.local_addr().map_err(|error| error.to_string())?;
             let host = name.to_str().into_owned();
-            let stream = TlsConnector::from(config).connect(name, stream).await;
-            let stream = stream.map_err(|error| error.to_string())?;
-            let page = page(stream, &host, CLIENTS_PATH).await?;
+            let stream = TlsConnector::from(config)
+                .connect(name, stream)
+                .await
+                .map_err(|error| error.to_string())?;
+            let page = fetch_page(stream, &host, CLIENTS_PATH).await?;
             let mut clients: Vec<Client> =
                 serde_json::from_str(&page).map_err(|error| error.to_string())?;
-            let own = (self.reach.user(), own.ip().to_string());
-            clients.retain(|client| (&client.name, &client.address) != (&own.0, &own.1));
+            let operator_user = self.settings.user();
+            let operator_address = local_address.ip().to_string();
+            clients.retain(|client| {
+                client.name != operator_user || client.address != operator_address
+            });
             Ok(clients)
         })
         .await
@@ -408,20 +437,28 @@ impl Dialer {
         let config = self.config(secure, side, true)?;
         let stream = connect(address, port).await?;
         let host = name.to_str().into_owned();
-        let stream = tls::with_go_errors(TlsConnector::from(config).connect(name, stream)).await;
-        let stream = stream.map_err(|error| error.to_string())?;
-        let shown = stream.get_ref().1.peer_certificates();
-        let shown = shown.and_then(<[_]>::first).and_then(Certificate::of);
-        let shown = shown.ok_or("the member presents no certificate")?;
-        page(stream, &host, "/version").await?;
-        Ok(shown.sha256())
+        let stream = tls::with_go_errors(TlsConnector::from(config).connect(name, stream))
+            .await
+            .map_err(|error| error.to_string())?;
+        let presented = stream
+            .get_ref()
+            .1
+            .peer_certificates()
+            .and_then(<[_]>::first)
+            .and_then(Certificate::from_der)
+            .ok_or("the member presents no certificate")?;
+        fetch_page(stream, &host, "/version").await?;
+        Ok(presented.sha256())
     }
 }
 
 impl TlsSettings {
     fn host(&self, address: &str) -> Result<ServerName<'static>, String> {
-        let host = self.hosts.get(address).cloned();
-        let host = host.ok_or("no member has this address any more")?;
+        let host = self
+            .hosts
+            .get(address)
+            .cloned()
+            .ok_or("no member has this address any more")?;
         ServerName::try_from(host).map_err(|error| error.to_string())
     }
 }
@@ -430,8 +467,8 @@ async fn with_timeout<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, String>>,
 ) -> Result<T, String> {
-    let answer = tokio::time::timeout(limit, call).await;
-    answer.unwrap_or_else(|_| Err("no answer in time".to_owned()))
+    let response = tokio::time::timeout(limit, call).await;
+    response.unwrap_or_else(|_| Err("no answer in time".to_owned()))
 }
 
 async fn connect(address: &str, port: u16) -> Result<TcpStream, String> {
@@ -441,7 +478,7 @@ async fn connect(address: &str, port: u16) -> Result<TcpStream, String> {
 }
 
 /// Reads a page over a single-use connection.
-async fn page<S>(stream: S, host: &str, path: &str) -> Result<String, String>
+async fn fetch_page<S>(stream: S, host: &str, path: &str) -> Result<String, String>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -449,29 +486,33 @@ where
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
         .map_err(failed)?;
-    let request = Request::get(path).header(HOST, host);
-    let request = request.body(Empty::<&[u8]>::new());
-    let request = request.map_err(|error| error.to_string())?;
-    let answer = async {
-        let answer = sender.send_request(request).await.map_err(failed)?;
-        let status = answer.status();
-        let body = Limited::new(answer.into_body(), MAX_PAGE_BYTES)
+    let request = Request::get(path)
+        .header(HOST, host)
+        .body(Empty::<&[u8]>::new())
+        .map_err(|error| error.to_string())?;
+
+    let response = async {
+        let response = sender.send_request(request).await.map_err(failed)?;
+        let status = response.status();
+        let body = Limited::new(response.into_body(), MAX_PAGE_BYTES)
             .collect()
-            .await;
-        let body = body.map_err(|error| error.to_string())?.to_bytes();
+            .await
+            .map_err(|error| error.to_string())?
+            .to_bytes();
         if status.is_success() {
             Ok(String::from_utf8_lossy(&body).into_owned())
         } else {
             Err(format!("{path} answers {status}"))
         }
     };
+
     // When the connection ends, the response future completes too, with its own result.
     let connection = async {
         let _ = connection.await;
         std::future::pending::<()>().await;
     };
     tokio::select! {
-        answer = answer => answer,
+        response = response => response,
         () = connection => Err("it closed the connection".to_owned()),
     }
 }
@@ -479,7 +520,9 @@ where
 /// Extracts the hash of one side's CA bundle from a metrics page.
 fn bundle_hash(page: &str, side: Side) -> Port {
     let listener = format!("listener=\"{}\"", side.name());
-    let mut lines = page.lines().filter_map(|line| line.strip_prefix(BUNDLE));
+    let mut lines = page
+        .lines()
+        .filter_map(|line| line.strip_prefix(BUNDLE_METRIC));
     let line = lines.find(|labels| labels.contains(&listener));
     let hash = line.and_then(|labels| labels.split_once("sha256=\"")?.1.split('"').next());
     Port {
@@ -498,17 +541,20 @@ pub async fn connect_tls(
     name: ServerName<'static>,
     config: Arc<ClientConfig>,
 ) -> Result<Channel, String> {
-    let origin = format!("https://{}:{}", name.to_str(), address.1);
-    let origin: Uri = origin.parse().map_err(|error| format!("{error}"))?;
+    let origin: Uri = format!("https://{}:{}", name.to_str(), address.1)
+        .parse()
+        .map_err(|error| format!("{error}"))?;
     let connect = move |_: Uri| {
-        let (address, name, config) = (address.clone(), name.clone(), Arc::clone(&config));
+        let address = address.clone();
+        let name = name.clone();
+        let config = Arc::clone(&config);
         async move { handshake(address, name, config).await.map(TokioIo::new) }
     };
     let connected = endpoint
         .origin(origin)
         .connect_with_connector(service_fn(connect))
         .await;
-    connected.map_err(|error| format!("cannot connect: {}", root_of(&error)))
+    connected.map_err(|error| format!("cannot connect: {}", root_cause(&error)))
 }
 
 async fn handshake(
@@ -519,8 +565,7 @@ async fn handshake(
     let connect = async {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
-        let connector = TlsConnector::from(config);
-        let connector = connector.with_alpn(vec![b"h2".to_vec()]);
+        let connector = TlsConnector::from(config).with_alpn(vec![b"h2".to_vec()]);
         let connecting = tls::with_go_errors(connector.connect(name, stream));
         connecting.await.map_err(std::io::Error::other)
     };
@@ -529,8 +574,7 @@ async fn handshake(
 }
 
 /// The root cause of an error. The outer errors carry no information.
-fn root_of(error: &dyn std::error::Error) -> String {
-    let mut error = error;
+fn root_cause(mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;
     }

@@ -3,24 +3,27 @@
 use std::{collections::BTreeSet, time::SystemTime};
 
 use jiff::{SignedDuration, Timestamp};
+use planner::{
+    names::Side,
+    pki::{Issuer, LEAF_LIFE},
+};
 use rand::random;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 
-use crate::Error;
-
-use super::{Certificate, Issuer, Key, Side};
-
 /// The lifetime of a CA.
 pub const AUTHORITY_LIFE: SignedDuration = SignedDuration::from_hours(10 * 365 * 24);
-/// The lifetime of a leaf certificate.
-pub const LEAF_LIFE: SignedDuration = SignedDuration::from_hours(90 * 24);
 /// The lifetime of the operator's own certificates, which never leave its memory.
 pub const OWN_LIFE: SignedDuration = SignedDuration::from_hours(1);
 /// Certificates are backdated by this much, for clocks that are behind.
 const BACKDATE: SignedDuration = SignedDuration::from_mins(10);
+
+/// A certificate could not be created.
+#[derive(Debug, thiserror::Error)]
+#[error("could not create a certificate: {0}")]
+pub struct IssueError(pub String);
 
 /// The extended key usage of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +54,9 @@ pub enum CertificateRequest<'a> {
 
 /// A function that generates a certificate at a given time, like [`issue_certificate`].
 pub type IssueFn = Box<
-    dyn Fn(CertificateRequest<'_>, Timestamp) -> Result<IssuedCertificate, Error> + Send + Sync,
+    dyn Fn(CertificateRequest<'_>, Timestamp) -> Result<IssuedCertificate, IssueError>
+        + Send
+        + Sync,
 >;
 
 /// Generates a CA, or a certificate that is valid for [`LEAF_LIFE`].
@@ -59,17 +64,17 @@ pub type IssueFn = Box<
 /// # Errors
 /// A host is neither a DNS name nor an IP address, or the cryptographic library fails.
 pub fn issue_certificate(
-    order: CertificateRequest<'_>,
+    request: CertificateRequest<'_>,
     now: Timestamp,
-) -> Result<IssuedCertificate, Error> {
-    match order {
+) -> Result<IssuedCertificate, IssueError> {
+    match request {
         CertificateRequest::Authority(side) => authority(side, now),
         CertificateRequest::Leaf {
             issuer,
             name,
             hosts,
             r#use,
-        } => issuer.sign(name, hosts, r#use, now, LEAF_LIFE),
+        } => sign(issuer, name, hosts, r#use, now, LEAF_LIFE),
     }
 }
 
@@ -82,8 +87,8 @@ pub struct IssuedCertificate {
     pub key: String,
 }
 
-fn certificate_error(error: rcgen::Error) -> Error {
-    Error::Certificate(error.to_string())
+fn certificate_error(error: rcgen::Error) -> IssueError {
+    IssueError(error.to_string())
 }
 
 fn distinguished_name(name: &str) -> DistinguishedName {
@@ -106,7 +111,7 @@ fn saturating_add(now: Timestamp, life: SignedDuration) -> Timestamp {
 ///
 /// # Errors
 /// The cryptographic library fails.
-pub fn authority(side: Side, now: Timestamp) -> Result<IssuedCertificate, Error> {
+pub fn authority(side: Side, now: Timestamp) -> Result<IssuedCertificate, IssueError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(certificate_error)?;
     let mut params = CertificateParams::default();
     params.distinguished_name =
@@ -121,59 +126,41 @@ pub fn authority(side: Side, now: Timestamp) -> Result<IssuedCertificate, Error>
     })
 }
 
-impl Issuer {
-    /// Parses a CA and its key; `None` if either is invalid or they do not match.
-    pub fn read(certificate: &str, key: &str) -> Option<Self> {
-        let certificate = Certificate::read(certificate).into_iter().next()?;
-        is_key_of(&certificate, key).then(|| Self {
-            certificate,
-            key: Key(key.to_owned()),
-        })
+/// Signs a certificate. It does not outlive the CA.
+///
+/// # Errors
+/// A host is neither a DNS name nor an IP address, or the cryptographic library fails.
+pub fn sign(
+    issuer: &Issuer,
+    name: &str,
+    hosts: &BTreeSet<String>,
+    r#use: Use,
+    now: Timestamp,
+    life: SignedDuration,
+) -> Result<IssuedCertificate, IssueError> {
+    let hosts: Vec<String> = hosts.iter().cloned().collect();
+    let mut params = CertificateParams::new(hosts).map_err(certificate_error)?;
+    params.distinguished_name = distinguished_name(name);
+    let until = saturating_add(now, life).min(issuer.certificate.until);
+    set_validity(&mut params, now, until);
+    params.use_authority_key_identifier_extension = true;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    if r#use == Use::Member {
+        params
+            .extended_key_usages
+            .push(ExtendedKeyUsagePurpose::ServerAuth);
     }
 
-    /// Signs a certificate. It does not outlive the CA.
-    ///
-    /// # Errors
-    /// A host is neither a DNS name nor an IP address, or the cryptographic library fails.
-    pub fn sign(
-        &self,
-        name: &str,
-        hosts: &BTreeSet<String>,
-        r#use: Use,
-        now: Timestamp,
-        life: SignedDuration,
-    ) -> Result<IssuedCertificate, Error> {
-        let hosts: Vec<String> = hosts.iter().cloned().collect();
-        let mut params = CertificateParams::new(hosts).map_err(certificate_error)?;
-        params.distinguished_name = distinguished_name(name);
-        set_validity(
-            &mut params,
-            now,
-            saturating_add(now, life).min(self.certificate.until),
-        );
-        params.use_authority_key_identifier_extension = true;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        if r#use == Use::Member {
-            params
-                .extended_key_usages
-                .push(ExtendedKeyUsagePurpose::ServerAuth);
-        }
-        let own = KeyPair::from_pem(&self.key.0).map_err(certificate_error)?;
-        let mut issuer = CertificateParams::default();
-        issuer.distinguished_name = distinguished_name(&self.certificate.name);
-        let issuer = rcgen::Issuer::new(issuer, own);
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(certificate_error)?;
-        let certificate = params.signed_by(&key, &issuer).map_err(certificate_error)?;
-        Ok(IssuedCertificate {
-            certificate: certificate.pem(),
-            key: key.serialize_pem(),
-        })
-    }
-}
+    let ca_key = KeyPair::from_pem(&issuer.key.0).map_err(certificate_error)?;
+    let mut ca_params = CertificateParams::default();
+    ca_params.distinguished_name = distinguished_name(&issuer.certificate.name);
+    let ca = rcgen::Issuer::new(ca_params, ca_key);
 
-/// Whether a key in PEM form matches a certificate.
-pub fn is_key_of(certificate: &Certificate, key: &str) -> bool {
-    let key = KeyPair::from_pem(key);
-    key.is_ok_and(|key| certificate.has_key(key.public_key_raw()))
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(certificate_error)?;
+    let certificate = params.signed_by(&key, &ca).map_err(certificate_error)?;
+    Ok(IssuedCertificate {
+        certificate: certificate.pem(),
+        key: key.serialize_pem(),
+    })
 }

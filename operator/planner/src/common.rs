@@ -17,13 +17,10 @@ use k8s_openapi::{
     },
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
-use kube::api::ApiResource;
+use kube::core::ApiResource;
 use serde_json::{Value, json};
 
-use crate::{
-    names::{COMMON_KEYS, COMPONENT, Names},
-    observe::Observed,
-};
+use crate::names::{COMMON_KEYS, COMPONENT, Names};
 
 type Entries = BTreeMap<String, String>;
 
@@ -48,7 +45,7 @@ pub enum Kind {
 
 impl Kind {
     /// Its name in Kubernetes.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::ConfigMap => ConfigMap::KIND,
             Self::NetworkPolicy => NetworkPolicy::KIND,
@@ -60,7 +57,8 @@ impl Kind {
         }
     }
 
-    pub(crate) fn resource(self) -> ApiResource {
+    /// The kind for requests about untyped objects.
+    pub fn resource(self) -> ApiResource {
         match self {
             Self::ConfigMap => ApiResource::erase::<ConfigMap>(&()),
             Self::NetworkPolicy => ApiResource::erase::<NetworkPolicy>(&()),
@@ -86,25 +84,26 @@ pub struct Relabel {
 
 /// The common labels and annotations of one object.
 #[derive(Debug)]
-pub(crate) struct Common {
-    pub labels: Entries,
-    pub annotations: Entries,
+pub struct Common {
+    pub(crate) labels: Entries,
+    pub(crate) annotations: Entries,
 }
 
 impl Common {
     /// Without the keys that the operator sets itself.
     pub fn of(spec: &EtcdClusterSpec, names: &Names) -> Self {
-        let (own, prefix) = (names.labels(), format!("{}/", crds::GROUP));
-        let without_own = |entries: &Entries| {
+        let operator_labels = names.labels();
+        let prefix = format!("{}/", crds::GROUP);
+        let without_reserved = |entries: &Entries| {
             let mut entries = entries.clone();
             entries.retain(|key, _| {
-                !key.starts_with(&prefix) && key != COMPONENT && !own.contains_key(key)
+                !key.starts_with(&prefix) && key != COMPONENT && !operator_labels.contains_key(key)
             });
             entries
         };
         Self {
-            labels: without_own(&spec.common_labels),
-            annotations: without_own(&spec.common_annotations),
+            labels: without_reserved(&spec.common_labels),
+            annotations: without_reserved(&spec.common_annotations),
         }
     }
 
@@ -125,7 +124,8 @@ impl Common {
 
     /// The value of the annotation that lists the keys; `None` without any.
     fn list_keys(&self) -> Option<String> {
-        let keys = [&self.labels, &self.annotations].map(|of| of.keys().collect::<Vec<_>>());
+        let keys =
+            [&self.labels, &self.annotations].map(|entries| entries.keys().collect::<Vec<_>>());
         keys.iter()
             .any(|keys| !keys.is_empty())
             .then(|| json!(keys).to_string())
@@ -152,7 +152,7 @@ impl Common {
         let listed = metadata
             .annotations
             .as_ref()
-            .and_then(|all| all.get(COMMON_KEYS));
+            .and_then(|annotations| annotations.get(COMMON_KEYS));
         let [old_labels, mut old_annotations]: [Vec<String>; 2] = listed
             .and_then(|keys| serde_json::from_str(keys).ok())
             .unwrap_or_default();
@@ -168,23 +168,11 @@ impl Common {
 }
 
 /// Whether an object may need a patch. In most clusters none does, which this finds without an allocation.
-pub(crate) fn is_affected(spec: &EtcdClusterSpec, metadata: &ObjectMeta) -> bool {
+pub fn is_affected(spec: &EtcdClusterSpec, metadata: &ObjectMeta) -> bool {
     let mut annotations = metadata.annotations.iter();
     !spec.common_labels.is_empty()
         || !spec.common_annotations.is_empty()
-        || annotations.any(|all| all.contains_key(COMMON_KEYS))
-}
-
-impl Observed {
-    /// Notes an object of the cluster if it needs a patch, and is the first one that does.
-    pub(crate) fn check_common_metadata(&mut self, kind: Kind, metadata: &ObjectMeta) {
-        if self.relabel.is_some() || metadata.deletion_timestamp.is_some() {
-            return;
-        }
-        let name = metadata.name.clone().unwrap_or_default();
-        let patch = Common::of_object(&self.spec, &self.names, kind, &name).patch_for(metadata);
-        self.relabel = patch.map(|patch| Relabel { kind, name, patch });
-    }
+        || annotations.any(|annotations| annotations.contains_key(COMMON_KEYS))
 }
 
 /// The entries to set, and with `None` those of `old` to remove.

@@ -2,6 +2,7 @@
 
 mod access;
 mod backup;
+pub mod certificates;
 mod network;
 mod placement;
 mod wal;
@@ -27,21 +28,22 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::{
-    Error, Settings,
+    Settings,
     common::Common,
     names::{
-        CLASS, CLIENT_PORT, COVER, IDENTITY, METRICS_PORT, Names, PEER_PORT, RESTART, SERVING,
-        SIZE, SPEC_HASH, TEMPLATE_HASH, VERSION, VOLUME_UID, WAL_VOLUME, WANTED,
+        CLASS, CLIENT_PORT, DESIRED_HASH, IDENTITY, MEMBER, METRICS_PORT, Names, PEER_PORT,
+        RESTART, SERVING, SIZE, SPEC_HASH, TEMPLATE_HASH, TLS_MODE_ANNOTATION, TlsMode, VERSION,
+        VOLUME_UID, WAL_VOLUME,
     },
-    pki::TlsMode,
 };
 
+pub use self::access::ACCESS_VOLUME;
 pub(crate) use self::access::{
-    ACCESS_FLAGS, ACCESS_FOLDER, ACCESS_VOLUME, ISSUERS_FILE, LIMITS_FILE, access_file_flags,
+    ACCESS_FLAGS, ACCESS_FOLDER, ISSUERS_FILE, LIMITS_FILE, access_file_flags,
 };
 
 /// The user and group that the server runs as.
-const USER: i64 = 65532;
+const SERVER_UID: i64 = 65532;
 /// Mount path of the PVC. The data directory is a subdirectory, because the file system has entries of its own there.
 const VOLUME: &str = "/var/lib/cairn";
 /// Maximum number of learners in a cluster. All members need the same value, or they would decide the same request
@@ -52,17 +54,27 @@ const MARKS_SIZE: &str = "4Mi";
 /// Flags for corruption checks. Members compare hashes after each compaction. There may be no compaction, so they also
 /// compare periodically, but only every few hours, because that reads all keys. The initial check stays off: a healthy
 /// member would not start beside a corrupt one, and both would be down.
-const CHECKS: [(&str, &str); 2] = [
+const CORRUPTION_CHECK_FLAGS: [(&str, &str); 2] = [
     ("feature-gates", "CompactHashCheck=true"),
     ("corrupt-check-time", "4h"),
 ];
 /// The server's flag for the maximum database size, in bytes.
-pub(crate) const QUOTA: &str = "--quota-backend-bytes";
+pub(crate) const QUOTA_FLAG: &str = "--quota-backend-bytes";
 /// Default resource requests for the members of a new cluster. A kubelet evicts pods without requests first. A member
 /// with a million keys uses 160 to 250 MiB (`e2e/bench/results`).
-const REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "256Mi")];
+const DEFAULT_REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "256Mi")];
 /// Failures of the startup probe, two seconds apart, after which the kubelet restarts a member.
 const STARTUP_FAILURES: u32 = 300;
+
+/// No valid object can be built from the spec.
+#[derive(Debug, thiserror::Error)]
+#[error("could not build {object} from the spec: {source}")]
+pub struct SpecError {
+    /// The object that was being built.
+    object: &'static str,
+    /// The cause.
+    source: serde_json::Error,
+}
 
 /// The inputs from which a cluster's desired objects are built.
 #[derive(Clone, Copy, Debug)]
@@ -86,15 +98,12 @@ pub type Requests = BTreeMap<String, Quantity>;
 
 /// The resource requests of members when `spec.pod.resources` is unset: those recorded in the status. A status without
 /// a version is new or was lost. Then the requests of existing StatefulSets are kept, so that no member restarts.
-pub(crate) fn resource_requests(
-    status: &EtcdClusterStatus,
-    sets: &[&StatefulSet],
-) -> Option<Requests> {
+pub fn resource_requests(status: &EtcdClusterStatus, sets: &[&StatefulSet]) -> Option<Requests> {
     if status.version.is_some() {
         return status.requests.clone();
     }
     let Some(set) = sets.first() else {
-        let default = REQUESTS
+        let default = DEFAULT_REQUESTS
             .into_iter()
             .map(|(name, amount)| (name.to_owned(), Quantity(amount.to_owned())));
         return Some(default.collect());
@@ -107,15 +116,15 @@ pub(crate) fn resource_requests(
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TemplateId {
     /// Hash of the user's pod settings.
-    pub spec: String,
+    pub spec_hash: String,
     /// Hash of the whole template. Another operator version may build a different pod from the same spec.
-    pub whole: String,
+    pub full_hash: String,
     /// Version of the server.
     pub version: String,
     /// The latest restart request.
     pub restart: Option<String>,
     /// The TLS mode of its ports; `None` for a pod from an older operator.
-    pub cover: Option<TlsMode>,
+    pub tls_mode: Option<TlsMode>,
 }
 
 impl TemplateId {
@@ -123,26 +132,39 @@ impl TemplateId {
     pub fn read(annotations: Option<&BTreeMap<String, String>>) -> Self {
         let annotated = |key: &str| annotations.and_then(|all| all.get(key)).cloned();
         Self {
-            spec: annotated(SPEC_HASH).unwrap_or_default(),
-            whole: annotated(TEMPLATE_HASH).unwrap_or_default(),
+            spec_hash: annotated(SPEC_HASH).unwrap_or_default(),
+            full_hash: annotated(TEMPLATE_HASH).unwrap_or_default(),
             version: annotated(VERSION).unwrap_or_default(),
             restart: annotated(RESTART),
-            cover: annotations.and_then(TlsMode::read),
+            tls_mode: annotations.and_then(TlsMode::read),
         }
     }
 
+    /// The TLS mode of its ports. A pod from an older operator does not record one, and has that of the cluster.
+    pub fn effective_tls_mode(&self, names: &Names) -> TlsMode {
+        let of_cluster = if names.secure {
+            TlsMode::Tls
+        } else {
+            TlsMode::Plain
+        };
+        self.tls_mode.unwrap_or(of_cluster)
+    }
+
     /// Whether it comes from the first operator version, which did not annotate pods.
-    pub(crate) fn is_older(&self) -> bool {
-        self.whole.is_empty()
+    pub(crate) fn is_from_first_operator(&self) -> bool {
+        self.full_hash.is_empty()
     }
 
     fn annotations(self) -> impl Iterator<Item = (String, String)> {
         let annotated = [
-            (SPEC_HASH, Some(self.spec)),
-            (TEMPLATE_HASH, Some(self.whole)),
+            (SPEC_HASH, Some(self.spec_hash)),
+            (TEMPLATE_HASH, Some(self.full_hash)),
             (VERSION, Some(self.version)),
             (RESTART, self.restart),
-            (COVER, self.cover.map(|cover| cover.name().to_owned())),
+            (
+                TLS_MODE_ANNOTATION,
+                self.tls_mode.map(|tls_mode| tls_mode.name().to_owned()),
+            ),
         ];
         annotated
             .into_iter()
@@ -150,19 +172,17 @@ impl TemplateId {
     }
 }
 
-pub(crate) fn parse_object<K: DeserializeOwned>(
-    what: &'static str,
-    value: Value,
-) -> Result<K, Error> {
-    serde_json::from_value(value).map_err(|source| Error::Spec {
-        object: what,
-        source,
-    })
+/// Converts JSON to a typed object. `object` names it in the error.
+pub fn parse_object<K: DeserializeOwned>(
+    object: &'static str,
+    json: Value,
+) -> Result<K, SpecError> {
+    serde_json::from_value(json).map_err(|source| SpecError { object, source })
 }
 
 /// Hashes JSON independently of the key order of the JSON library. Nulls count as absent, so a field that is added to a
 /// type later changes no hash while it is unset.
-pub(crate) fn hash(value: &Value) -> String {
+pub fn hash(value: &Value) -> String {
     let mut text = String::new();
     write_canonical(value, &mut text);
     hex::encode(&Sha256::digest(text.as_bytes())[..8])
@@ -196,8 +216,8 @@ fn write_canonical(value: &Value, text: &mut String) {
     }
 }
 
-fn value<T: Serialize>(of: &T) -> Value {
-    serde_json::to_value(of).unwrap_or_default()
+fn value<T: Serialize>(object: &T) -> Value {
+    serde_json::to_value(object).unwrap_or_default()
 }
 
 impl Desired<'_> {
@@ -220,7 +240,7 @@ impl Desired<'_> {
             annotations: self.configured_pod_annotations(),
             ..self.spec.pod.clone()
         };
-        let spec = hash(&json!({
+        let spec_hash = hash(&json!({
             "etcd": value(&self.spec.etcd),
             "pod": value(&pod),
             // `spec.image` remains as an empty object after all its fields were unset.
@@ -229,12 +249,12 @@ impl Desired<'_> {
             "access": Some(self.access_flags()).filter(|flags| !flags.is_empty()),
         }));
         TemplateId {
-            spec,
+            spec_hash,
             // Members differ only by their numbers, so member 0 represents all.
-            whole: hash(&json!([self.pod_labels(0), pod.annotations, self.pod(0)])),
+            full_hash: hash(&json!([self.pod_labels(0), pod.annotations, self.pod(0)])),
             version: self.version.to_owned(),
             restart: self.restart.map(str::to_owned),
-            cover: Some(self.names.tls_mode()),
+            tls_mode: Some(self.names.tls_mode()),
         }
     }
 
@@ -243,7 +263,8 @@ impl Desired<'_> {
         hash(&value(self.spec))
     }
 
-    pub(crate) fn metadata(&self, name: String, labels: &BTreeMap<String, String>) -> Value {
+    /// The metadata of an object that the cluster owns.
+    pub fn metadata(&self, name: String, labels: &BTreeMap<String, String>) -> Value {
         json!({
             "name": name,
             "namespace": self.names.namespace,
@@ -254,7 +275,7 @@ impl Desired<'_> {
 
     /// The headless Service that gives pods their DNS names. It includes pods that are not ready, because members must
     /// find each other to become ready.
-    pub fn peer_service(&self) -> Result<Service, Error> {
+    pub fn peer_service(&self) -> Result<Service, SpecError> {
         let ports = json!([
             port("client", CLIENT_PORT),
             port("peer", PEER_PORT),
@@ -269,22 +290,22 @@ impl Desired<'_> {
                 "ports": ports,
             },
         });
-        mark_wanted(&mut service);
+        annotate_desired_hash(&mut service);
         parse_object("the peer Service", service)
     }
 
     /// The client Service. It selects only the pods of voters.
-    pub fn client_service(&self) -> Result<Service, Error> {
+    pub fn client_service(&self) -> Result<Service, SpecError> {
         self.service(&self.spec.services.client)
     }
 
     /// The client Service as it is first created. The user's settings are applied afterwards, because a server-side
     /// apply never removes fields that an object was created with.
-    pub fn first_client_service(&self) -> Result<Service, Error> {
+    pub fn first_client_service(&self) -> Result<Service, SpecError> {
         self.service(&ClientService::default())
     }
 
-    fn service(&self, client: &ClientService) -> Result<Service, Error> {
+    fn service(&self, client: &ClientService) -> Result<Service, SpecError> {
         let mut labels = client.labels.clone();
         labels.extend(self.names.labels());
         let mut metadata = self.metadata(self.names.client_service(), &labels);
@@ -300,13 +321,13 @@ impl Desired<'_> {
                 "externalTrafficPolicy": client.external_traffic_policy,
             },
         });
-        mark_wanted(&mut service);
+        annotate_desired_hash(&mut service);
         parse_object("the client Service", service)
     }
 
     /// The PodDisruptionBudget. It uses a number, because the disruption controller would take a percentage of each
     /// StatefulSet.
-    pub fn disruption_budget(&self, min_available: i32) -> Result<PodDisruptionBudget, Error> {
+    pub fn disruption_budget(&self, min_available: i32) -> Result<PodDisruptionBudget, SpecError> {
         let mut budget = json!({
             "metadata": self.metadata(self.names.disruption_budget(), &self.names.labels()),
             "spec": {
@@ -315,7 +336,7 @@ impl Desired<'_> {
                 "unhealthyPodEvictionPolicy": "IfHealthyBudget",
             },
         });
-        mark_wanted(&mut budget);
+        annotate_desired_hash(&mut budget);
         parse_object("the PodDisruptionBudget", budget)
     }
 
@@ -326,7 +347,7 @@ impl Desired<'_> {
         record: &Record,
         volume_uid: Option<&str>,
         resource_version: Option<&str>,
-    ) -> Result<ConfigMap, Error> {
+    ) -> Result<ConfigMap, SpecError> {
         let mut metadata =
             self.metadata(self.names.member(number), &self.names.member_labels(number));
         if let Some(uid) = volume_uid {
@@ -335,7 +356,7 @@ impl Desired<'_> {
         if let Some(version) = resource_version {
             metadata["resourceVersion"] = json!(version);
         }
-        let text = serde_json::to_string(record).map_err(|source| Error::Spec {
+        let text = serde_json::to_string(record).map_err(|source| SpecError {
             object: "the bootstrap record",
             source,
         })?;
@@ -346,7 +367,7 @@ impl Desired<'_> {
     }
 
     /// A member's PVC. It is retained when the cluster is deleted, unless the spec says otherwise.
-    pub fn data_pvc(&self, number: i64) -> Result<PersistentVolumeClaim, Error> {
+    pub fn data_pvc(&self, number: i64) -> Result<PersistentVolumeClaim, SpecError> {
         let storage = &self.spec.storage;
         let mut metadata =
             self.metadata(self.names.member(number), &self.names.member_labels(number));
@@ -367,21 +388,20 @@ impl Desired<'_> {
     /// would give an empty volume to a member that lost its PVC.
     ///
     /// With `serving`, new pods have the label that the client Service selects. With `stopped`, it has zero replicas.
-    pub fn set(&self, number: i64, serving: bool, stopped: bool) -> Result<StatefulSet, Error> {
+    pub fn set(&self, number: i64, serving: bool, stopped: bool) -> Result<StatefulSet, SpecError> {
         let labels = self.names.member_labels(number);
         let metadata = self.metadata(self.names.member(number), &labels);
+
         let mut annotations = self.configured_pod_annotations();
         annotations.extend(self.template_id().annotations());
         let mut pod_labels = self.pod_labels(number);
         if serving {
             pod_labels.insert(SERVING.to_owned(), "true".to_owned());
         }
+
         let mut selector = self.names.pod_selector();
-        selector.extend(
-            labels
-                .get_key_value(crate::names::MEMBER)
-                .map(|(k, v)| (k.clone(), v.clone())),
-        );
+        selector.insert(MEMBER.to_owned(), number.to_string());
+
         parse_object(
             "the StatefulSet",
             json!({
@@ -425,21 +445,22 @@ impl Desired<'_> {
         labels
     }
 
-    /// The pod spec fields that all pods of the cluster share, extended by `own`.
-    fn pod_with(&self, own: Value) -> Value {
+    /// The pod spec fields that all pods of the cluster share, extended by `fields`.
+    fn pod_with(&self, fields: Value) -> Value {
         let pod = &self.spec.pod;
         let mut spec = json!({
             "automountServiceAccountToken": false,
             "enableServiceLinks": false,
             "securityContext": {
                 "runAsNonRoot": true,
-                "runAsUser": USER,
-                "runAsGroup": USER,
-                "fsGroup": USER,
+                "runAsUser": SERVER_UID,
+                "runAsGroup": SERVER_UID,
+                "fsGroup": SERVER_UID,
                 "fsGroupChangePolicy": "OnRootMismatch",
                 "seccompProfile": { "type": "RuntimeDefault" },
             },
         });
+
         let mut set = |key: &str, field: Value| {
             spec[key] = field;
         };
@@ -449,7 +470,7 @@ impl Desired<'_> {
         if let Some(nodes) = pod
             .affinity
             .as_ref()
-            .and_then(|of| of.node_affinity.as_ref())
+            .and_then(|affinity| affinity.node_affinity.as_ref())
         {
             set("affinity", json!({ "nodeAffinity": nodes }));
         }
@@ -469,7 +490,8 @@ impl Desired<'_> {
         if !image.pull_secrets.is_empty() {
             set("imagePullSecrets", value(&image.pull_secrets));
         }
-        merge_fields(spec, own)
+
+        merge_fields(spec, fields)
     }
 
     fn pod(&self, number: i64) -> Value {
@@ -498,10 +520,10 @@ impl Desired<'_> {
         spec
     }
 
-    /// The fields that all containers of the cluster share, extended by `own`.
-    fn container_with(&self, own: Value) -> Value {
+    /// The fields that all containers of the cluster share, extended by `more`.
+    fn container_with(&self, more: Value) -> Value {
         let image = self.spec.image.clone().unwrap_or_default();
-        let pull = match image.pull_policy {
+        let pull_policy = match image.pull_policy {
             PullPolicy::Always => "Always",
             PullPolicy::IfNotPresent => "IfNotPresent",
             PullPolicy::Never => "Never",
@@ -509,7 +531,7 @@ impl Desired<'_> {
         let mut container = json!({
             "name": "cairn",
             "image": self.image(),
-            "imagePullPolicy": pull,
+            "imagePullPolicy": pull_policy,
             // If a server exits without a termination message, its last log lines show why.
             "terminationMessagePolicy": "FallbackToLogsOnError",
             "command": ["/usr/local/bin/cairn"],
@@ -522,7 +544,7 @@ impl Desired<'_> {
         if let Some(context) = &self.spec.pod.container_security_context {
             container["securityContext"] = value(context);
         }
-        merge_fields(container, own)
+        merge_fields(container, more)
     }
 
     fn container(&self, number: i64) -> Value {
@@ -566,11 +588,13 @@ impl Desired<'_> {
                 { "name": "marks", "mountPath": "/marks" },
             ],
         }));
+
         match (&self.spec.pod.resources, self.requests) {
             (Some(resources), _) => container["resources"] = value(resources),
             (None, Some(requests)) => container["resources"] = json!({ "requests": requests }),
             (None, None) => {}
         }
+
         if self.names.tls_mode().has_certificates()
             && let Some(mounts) = container["volumeMounts"].as_array_mut()
         {
@@ -596,9 +620,9 @@ impl Desired<'_> {
 
     fn arguments(&self, number: i64) -> Vec<String> {
         let names = self.names;
-        let cover = names.tls_mode();
+        let tls_mode = names.tls_mode();
         let listen = |port: i32| {
-            cover
+            tls_mode
                 .schemes()
                 .iter()
                 .map(|scheme| format!("{scheme}://0.0.0.0:{port}"))
@@ -615,10 +639,12 @@ impl Desired<'_> {
             format!("--initial-advertise-peer-urls={}", names.peer_url(number)),
             format!("--max-learners={MAX_LEARNERS}"),
         ];
-        if cover.has_certificates() {
+
+        if tls_mode.has_certificates() {
             arguments.extend(self.certificates_flags());
         }
         arguments.extend(self.access_flags());
+
         let etcd = &self.spec.etcd;
         let level = match etcd.log_level {
             LogLevel::Debug => "debug",
@@ -628,8 +654,9 @@ impl Desired<'_> {
         };
         arguments.push(format!("--log-level={level}"));
         let quota = etcd.quota_backend_bytes.as_ref().and_then(quantity::bytes);
-        arguments.extend(quota.map(|bytes| format!("{QUOTA}={bytes}")));
-        let numbers = [
+        arguments.extend(quota.map(|bytes| format!("{QUOTA_FLAG}={bytes}")));
+
+        let numeric_flags = [
             (
                 "heartbeat-interval",
                 etcd.heartbeat_interval.map(|ms| ms.to_string()),
@@ -647,9 +674,10 @@ impl Desired<'_> {
                 etcd.max_txn_ops.map(|count| count.to_string()),
             ),
         ];
-        for (flag, number) in numbers {
+        for (flag, number) in numeric_flags {
             arguments.extend(number.map(|number| format!("--{flag}={number}")));
         }
+
         if let Some(compaction) = &etcd.auto_compaction {
             let (mode, retention) = match compaction.revisions {
                 Some(revisions) => ("revision", revisions.to_string()),
@@ -658,15 +686,18 @@ impl Desired<'_> {
             arguments.push(format!("--auto-compaction-mode={mode}"));
             arguments.push(format!("--auto-compaction-retention={retention}"));
         }
-        let given = etcd
+
+        let extra_flags = etcd
             .extra_args
             .iter()
             .map(|arg| (arg.name.as_str(), arg.value.as_str()));
-        let named = |flag: &str| etcd.extra_args.iter().any(|arg| arg.name == flag);
-        let checks = CHECKS.into_iter().filter(|(flag, _)| !named(flag));
+        let is_overridden = |flag: &str| etcd.extra_args.iter().any(|arg| arg.name == flag);
+        let checks = CORRUPTION_CHECK_FLAGS
+            .into_iter()
+            .filter(|(flag, _)| !is_overridden(flag));
         arguments.extend(
             checks
-                .chain(given)
+                .chain(extra_flags)
                 .map(|(flag, value)| format!("--{flag}={value}")),
         );
         arguments
@@ -702,46 +733,47 @@ fn port(name: &str, port: i32) -> Value {
 }
 
 /// Annotates an object with the hash of its desired state, so that a label removed from the spec is detected.
-fn mark_wanted(object: &mut Value) {
+fn annotate_desired_hash(object: &mut Value) {
     let hash = hash(object);
     let annotations = &mut object["metadata"]["annotations"];
     match annotations.as_object_mut() {
         Some(annotations) => {
-            annotations.insert(WANTED.to_owned(), json!(hash));
+            annotations.insert(DESIRED_HASH.to_owned(), json!(hash));
         }
-        None => *annotations = json!({ WANTED: hash }),
+        None => *annotations = json!({ DESIRED_HASH: hash }),
     }
 }
 
 /// Lists to which other field managers may add entries. The API server merges them by key, so our apply never removes
 /// those entries.
-const SHARED: [&str; 2] = ["/metadata/ownerReferences", "/spec/ports"];
+const SHARED_LISTS: [&str; 2] = ["/metadata/ownerReferences", "/spec/ports"];
 
 /// Whether an object has all desired fields. Fields that the API server or others added are ignored.
-pub fn has_desired_fields<K: Serialize>(seen: &K, desired: &K) -> bool {
-    let (seen, mut desired) = (value(seen), value(desired));
-    let shared = SHARED.iter().all(|list| {
+pub fn has_desired_fields<K: Serialize>(actual: &K, desired: &K) -> bool {
+    let actual = value(actual);
+    let mut desired = value(desired);
+    let has_shared_entries = SHARED_LISTS.iter().all(|list| {
         let desired = desired.pointer_mut(list).map(Value::take);
-        let has = |desired| {
-            let seen = seen.pointer(list).and_then(Value::as_array);
-            seen.is_some_and(|seen| seen.iter().any(|seen| contains(seen, desired)))
+        let has_entry = |desired| {
+            let actual = actual.pointer(list).and_then(Value::as_array);
+            actual.is_some_and(|actual| actual.iter().any(|actual| contains(actual, desired)))
         };
         let desired = desired.as_ref().and_then(Value::as_array);
-        desired.into_iter().flatten().all(has)
+        desired.into_iter().flatten().all(has_entry)
     });
-    shared && contains(&seen, &desired)
+    has_shared_entries && contains(&actual, &desired)
 }
 
-fn contains(seen: &Value, desired: &Value) -> bool {
-    match (seen, desired) {
-        (Value::Object(seen), Value::Object(desired)) => desired.iter().all(|(key, desired)| {
-            let seen = seen.get(key).filter(|_| !desired.is_null());
-            seen.map_or_else(|| is_empty(desired), |seen| contains(seen, desired))
+fn contains(actual: &Value, desired: &Value) -> bool {
+    match (actual, desired) {
+        (Value::Object(actual), Value::Object(desired)) => desired.iter().all(|(key, desired)| {
+            let actual = actual.get(key).filter(|_| !desired.is_null());
+            actual.map_or_else(|| is_empty(desired), |actual| contains(actual, desired))
         }),
-        (Value::Array(seen), Value::Array(desired)) => {
-            seen.len() == desired.len() && seen.iter().zip(desired).all(|(a, b)| contains(a, b))
+        (Value::Array(actual), Value::Array(desired)) => {
+            actual.len() == desired.len() && actual.iter().zip(desired).all(|(a, b)| contains(a, b))
         }
-        _ => seen == desired,
+        _ => actual == desired,
     }
 }
 
@@ -767,7 +799,7 @@ mod tests {
             releases: crate::versions::RELEASES,
             cluster_domain: "cluster.local".into(),
             namespace: "cairn-system".into(),
-            everywhere: true,
+            watches_all_namespaces: true,
         }
     }
 
@@ -778,17 +810,17 @@ mod tests {
             uid: "uid-1".into(),
             identity: "uid-1".into(),
             secure: false,
-            both: false,
+            accepts_tls_and_plaintext: false,
         }
     }
 
     pub(super) fn with<T>(
         change: impl FnOnce(&mut EtcdClusterSpec),
-        look: impl FnOnce(Desired<'_>) -> T,
+        inspect: impl FnOnce(Desired<'_>) -> T,
     ) -> T {
         let mut spec = EtcdClusterSpec::default();
         change(&mut spec);
-        look(Desired {
+        inspect(Desired {
             names: &names(),
             spec: &spec,
             version: "0.1.0",
@@ -805,7 +837,7 @@ mod tests {
         let security = pod.security_context.unwrap();
         assert_eq!(security.run_as_non_root, Some(true));
         assert_eq!(security.seccomp_profile.unwrap().type_, "RuntimeDefault");
-        assert_eq!(security.fs_group, Some(USER));
+        assert_eq!(security.fs_group, Some(SERVER_UID));
         assert_eq!(pod.automount_service_account_token, Some(false));
         let container = pod.containers[0].security_context.clone().unwrap();
         assert_eq!(container.allow_privilege_escalation, Some(false));
@@ -815,48 +847,54 @@ mod tests {
 
     /// The status of an older cluster has a version and no requests.
     #[test]
-    fn only_members_of_new_clusters_request_what_the_spec_does_not_say() {
-        let requested = |status: &EtcdClusterStatus, sets: &[&StatefulSet], own: Option<Value>| {
-            let requests = resource_requests(status, sets);
-            let resources = own.map(|own| serde_json::from_value(own).unwrap());
-            let set = with(
-                |spec| spec.pod.resources = resources,
-                |desired| {
-                    let requests = requests.as_ref();
-                    let desired = Desired {
-                        requests,
-                        ..desired
-                    };
-                    (desired.set(0, false, false).unwrap(), desired.template_id())
-                },
-            );
-            let pod = value(&set.0)["spec"]["template"]["spec"].clone();
-            (pod["containers"][0]["resources"].clone(), set)
-        };
+    fn default_requests_apply_only_to_new_clusters() {
+        let requested =
+            |status: &EtcdClusterStatus, sets: &[&StatefulSet], configured: Option<Value>| {
+                let requests = resource_requests(status, sets);
+                let resources =
+                    configured.map(|configured| serde_json::from_value(configured).unwrap());
+                let set = with(
+                    |spec| spec.pod.resources = resources,
+                    |desired| {
+                        let requests = requests.as_ref();
+                        let desired = Desired {
+                            requests,
+                            ..desired
+                        };
+                        (desired.set(0, false, false).unwrap(), desired.template_id())
+                    },
+                );
+                let pod = value(&set.0)["spec"]["template"]["spec"].clone();
+                (pod["containers"][0]["resources"].clone(), set)
+            };
+
         let new = EtcdClusterStatus::default();
         let older = EtcdClusterStatus {
             version: Some("0.1.0".into()),
             ..EtcdClusterStatus::default()
         };
-        let usual = json!({ "requests": { "cpu": "100m", "memory": "256Mi" } });
-        let (resources, (set, made)) = requested(&new, &[], None);
-        assert_eq!(resources, usual);
-        let (resources, (bare, before)) = requested(&older, &[], None);
+        let defaults = json!({ "requests": { "cpu": "100m", "memory": "256Mi" } });
+        let (resources, (set, template)) = requested(&new, &[], None);
+        assert_eq!(resources, defaults);
+        let (resources, (set_without_requests, old_template)) = requested(&older, &[], None);
         assert_eq!(resources, Value::Null);
         // Neither a newer operator nor a lost status adds requests to running members.
-        assert_eq!(before, with(|_| {}, |desired| desired.template_id()));
-        assert_eq!(requested(&new, &[&set], None).1.1, made);
-        assert_eq!(requested(&new, &[&bare], None).1.1, before);
+        assert_eq!(old_template, with(|_| {}, |desired| desired.template_id()));
+        assert_eq!(requested(&new, &[&set], None).1.1, template);
+        assert_eq!(
+            requested(&new, &[&set_without_requests], None).1.1,
+            old_template
+        );
         // Resources in the spec replace the defaults entirely, even when they are empty.
-        let own = json!({ "limits": { "memory": "4Gi" } });
-        assert_eq!(requested(&new, &[], Some(own.clone())).0, own);
+        let configured = json!({ "limits": { "memory": "4Gi" } });
+        assert_eq!(requested(&new, &[], Some(configured.clone())).0, configured);
         assert_eq!(requested(&new, &[], Some(json!({}))).0, json!({}));
         // The defaults do not change the hash of the user's settings.
-        assert_eq!(made.spec, before.spec);
+        assert_eq!(template.spec_hash, old_template.spec_hash);
     }
 
     #[test]
-    fn the_record_is_mounted_whole_and_may_be_missing() {
+    fn record_mount_is_optional_without_sub_path() {
         let set = with(|_| {}, |desired| desired.set(2, false, false).unwrap());
         let spec = set.spec.unwrap();
         assert!(spec.volume_claim_templates.unwrap_or_default().is_empty());
@@ -873,28 +911,24 @@ mod tests {
     }
 
     #[test]
-    fn labels_of_users_never_win() {
+    fn user_labels_cannot_override_operator_labels() {
         let set = with(
             |spec| {
-                for (key, value) in [
-                    (SERVING, "true"),
-                    (crate::names::MEMBER, "7"),
-                    ("team", "a"),
-                ] {
+                for (key, value) in [(SERVING, "true"), (MEMBER, "7"), ("team", "a")] {
                     spec.pod.labels.insert(key.into(), value.into());
                 }
             },
             |desired| desired.set(1, false, false).unwrap(),
         );
         let labels = set.spec.unwrap().template.metadata.unwrap().labels.unwrap();
-        assert_eq!(labels[crate::names::MEMBER], "1");
+        assert_eq!(labels[MEMBER], "1");
         assert_eq!(labels["team"], "a");
         assert!(!labels.contains_key(SERVING));
     }
 
     fn pod_of(spec: Value) -> Value {
         let spec = serde_json::from_value(spec).unwrap();
-        with(|own| *own = spec, |desired| desired.pod(0))
+        with(|default| *default = spec, |desired| desired.pod(0))
     }
 
     #[test]
@@ -920,12 +954,13 @@ mod tests {
 
     #[test]
     fn a_configured_security_context_replaces_the_default() {
-        let (of_pod, of_container) = (json!({ "runAsNonRoot": true }), json!({ "runAsUser": 7 }));
+        let pod_context = json!({ "runAsNonRoot": true });
+        let container_context = json!({ "runAsUser": 7 });
         let pod = pod_of(
-            json!({ "pod": { "securityContext": of_pod, "containerSecurityContext": of_container } }),
+            json!({ "pod": { "securityContext": pod_context, "containerSecurityContext": container_context } }),
         );
-        assert_eq!(pod["securityContext"], of_pod);
-        assert_eq!(pod["containers"][0]["securityContext"], of_container);
+        assert_eq!(pod["securityContext"], pod_context);
+        assert_eq!(pod["containers"][0]["securityContext"], container_context);
     }
 
     #[test]
@@ -963,7 +998,7 @@ mod tests {
             "--corrupt-check-time=4h",
         ] {
             assert!(
-                arguments.iter().any(|has| has == flag),
+                arguments.iter().any(|argument| argument == flag),
                 "{flag}: {arguments:?}"
             );
         }
@@ -972,8 +1007,8 @@ mod tests {
     #[test]
     fn user_settings_and_operator_settings_have_separate_hashes() {
         let plain = with(|_| {}, |desired| desired.template_id());
-        let bigger = with(|spec| spec.replicas = 5, |desired| desired.template_id());
-        let level = with(
+        let scaled = with(|spec| spec.replicas = 5, |desired| desired.template_id());
+        let debug_level = with(
             |spec| spec.etcd.log_level = LogLevel::Debug,
             |desired| desired.template_id(),
         );
@@ -981,7 +1016,7 @@ mod tests {
             server_image: "elsewhere.example/cairn".into(),
             ..settings()
         };
-        let moved = with(
+        let other_image = with(
             |_| {},
             |desired| {
                 let settings = &other;
@@ -992,17 +1027,22 @@ mod tests {
                 .template_id()
             },
         );
-        assert_eq!(plain, bigger);
-        assert!(plain.spec != level.spec && plain.whole != level.whole);
-        assert!(plain.spec == moved.spec && plain.whole != moved.whole);
+
+        assert_eq!(plain, scaled);
+        assert!(
+            plain.spec_hash != debug_level.spec_hash && plain.full_hash != debug_level.full_hash
+        );
+        assert!(
+            plain.spec_hash == other_image.spec_hash && plain.full_hash != other_image.full_hash
+        );
     }
 
     #[test]
-    fn a_pod_says_what_it_was_made_from() {
-        let (made, set) = with(
+    fn pod_annotations_identify_the_template() {
+        let (template, set) = with(
             |spec| {
-                let own = [(SPEC_HASH.to_owned(), "mine".to_owned())];
-                spec.pod.annotations.extend(own);
+                let conflicting = [(SPEC_HASH.to_owned(), "mine".to_owned())];
+                spec.pod.annotations.extend(conflicting);
             },
             |desired| {
                 let restart = Some("today");
@@ -1011,28 +1051,29 @@ mod tests {
             },
         );
         let metadata = set.spec.unwrap().template.metadata.unwrap();
-        assert_eq!(TemplateId::read(metadata.annotations.as_ref()), made);
-        assert_eq!(made.restart.as_deref(), Some("today"));
+        assert_eq!(TemplateId::read(metadata.annotations.as_ref()), template);
+        assert_eq!(template.restart.as_deref(), Some("today"));
     }
 
     #[test]
     fn pvcs_outlive_the_cluster_by_default() {
-        let kept = with(|_| {}, |desired| desired.data_pvc(0).unwrap());
+        let retained = with(|_| {}, |desired| desired.data_pvc(0).unwrap());
         assert!(
-            kept.metadata
+            retained
+                .metadata
                 .owner_references
                 .unwrap_or_default()
                 .is_empty()
         );
-        let gone = with(
+        let owned = with(
             |spec| spec.storage.retain.on_delete = RetainPolicy::Delete,
             |desired| desired.data_pvc(0).unwrap(),
         );
-        assert_eq!(gone.metadata.owner_references.unwrap()[0].uid, "uid-1");
+        assert_eq!(owned.metadata.owner_references.unwrap()[0].uid, "uid-1");
     }
 
     #[test]
-    fn a_label_that_left_the_spec_is_noticed() {
+    fn removed_label_counts_as_drift() {
         let labelled = |label: bool| {
             with(
                 |spec| {
@@ -1051,21 +1092,22 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_others_added_is_theirs_and_one_they_changed_is_not() {
+    fn added_port_is_no_drift_but_changed_port_is() {
         let desired = with(|_| {}, |desired| desired.client_service().unwrap());
         let edited = |edit: fn(&mut Value)| {
             let mut service = value(&desired);
             edit(&mut service["spec"]["ports"]);
             parse_object::<Service>("the edited Service", service).unwrap()
         };
+
         let added = edited(|ports| {
             let ports = ports.as_array_mut().unwrap();
             ports.insert(0, json!({ "name": "own", "port": 9100 }));
         });
         assert!(has_desired_fields(&added, &desired));
         assert!(!has_desired_fields(&desired, &added));
-        let moved = edited(|ports| ports[0]["port"] = json!(9100));
-        assert!(!has_desired_fields(&moved, &desired));
+        let changed = edited(|ports| ports[0]["port"] = json!(9100));
+        assert!(!has_desired_fields(&changed, &desired));
         assert!(!has_desired_fields(
             &edited(|ports| *ports = json!([])),
             &desired

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use contract::clients::Client;
 use crds::EtcdCluster;
 use kube::ResourceExt;
 
-use crate::{
-    desired::TemplateId,
-    pki::{Side, TlsMode},
-};
+/// The name of the CustomResourceDefinition of EtcdClusters.
+pub const CRD: &str = "etcdclusters.cairn.dev";
 
 /// Label with the cluster's name, on every object.
 pub const CLUSTER: &str = "cairn.dev/cluster";
@@ -42,7 +41,7 @@ pub const VOLUME_UID: &str = "cairn.dev/volume-uid";
 /// Annotation: the keys that an object has from `spec.commonLabels` and `spec.commonAnnotations`, as JSON.
 pub const COMMON_KEYS: &str = "cairn.dev/common-keys";
 /// Annotation of objects that users may add labels to: hash of the desired state.
-pub const WANTED: &str = "cairn.dev/wanted";
+pub const DESIRED_HASH: &str = "cairn.dev/wanted";
 /// Annotation of a pod: the latest bootstrap record. Changing it makes the kubelet refresh the pod's mounts at once
 /// instead of after a minute.
 pub const RECORD: &str = "cairn.dev/record";
@@ -62,7 +61,7 @@ pub const CLASS: &str = "cairn.dev/storage-class";
 /// Annotation of a data PVC: the name of the PVC with its member's write-ahead log, if that has one of its own.
 pub const WAL_VOLUME: &str = "cairn.dev/wal-volume";
 /// Annotation of a PVC: when the operator last expanded it, in RFC 3339.
-pub const GROWN: &str = "cairn.dev/grown";
+pub const EXPANDED_AT: &str = "cairn.dev/grown";
 
 /// Annotation of a retired PVC: when its member left, in RFC 3339. The PVC no longer belongs to a member.
 pub const RETIRED: &str = "cairn.dev/retired";
@@ -86,7 +85,7 @@ pub const FENCE: &str = "cairn.dev/fence";
 /// refresh the pod's mounts at once.
 pub const CERTIFICATES: &str = "cairn.dev/certificates";
 /// Annotation of a pod: hashes of the certificates and CA bundles that it was observed to use.
-pub const CERTIFICATES_SHOWN: &str = "cairn.dev/certificates-shown";
+pub const CERTIFICATES_LOADED: &str = "cairn.dev/certificates-shown";
 /// Annotation of CA Secrets, the client Secret and the CA bundle: when the trusted CAs or the signing CA last changed,
 /// in RFC 3339.
 pub const SINCE: &str = "cairn.dev/since";
@@ -101,7 +100,7 @@ pub const CLIENTS_TRUST: &str = "cairn.dev/clients-trust";
 pub const LEAKED_CA: &str = "cairn.dev/leaked-ca";
 
 /// Annotation of a pod: its TLS mode, as the name of a [`TlsMode`]. On a PVC: the TLS mode of its member.
-pub const COVER: &str = "cairn.dev/tls";
+pub const TLS_MODE_ANNOTATION: &str = "cairn.dev/tls";
 /// Annotation of an EtcdCluster that switches TLS on or off: `tls` or `plain` confirms that all clients have switched.
 pub const CLIENTS_MOVED: &str = "cairn.dev/clients-moved";
 
@@ -149,7 +148,7 @@ pub struct Names {
     /// Whether members are called with TLS. This decides the scheme of their URLs.
     pub secure: bool,
     /// Whether members accept both TLS and plain connections, while TLS is switched on or off.
-    pub both: bool,
+    pub accepts_tls_and_plaintext: bool,
 }
 
 impl Names {
@@ -162,26 +161,17 @@ impl Names {
             uid: cluster.uid().unwrap_or_default(),
             identity: cluster.uid().unwrap_or_default(),
             secure: false,
-            both: false,
+            accepts_tls_and_plaintext: false,
         }
     }
 
     /// The desired TLS mode of the members' ports.
     pub fn tls_mode(&self) -> TlsMode {
-        match (self.both, self.secure) {
+        match (self.accepts_tls_and_plaintext, self.secure) {
             (true, _) => TlsMode::Both,
             (false, true) => TlsMode::Tls,
             (false, false) => TlsMode::Plain,
         }
-    }
-
-    /// The TLS mode of a pod. A pod from an older operator does not record one, and has that of the cluster.
-    pub fn cover_of(&self, made: &TemplateId) -> TlsMode {
-        made.cover.unwrap_or(if self.secure {
-            TlsMode::Tls
-        } else {
-            TlsMode::Plain
-        })
     }
 
     /// The name of a member, and of its StatefulSet, PVC and bootstrap record.
@@ -192,8 +182,8 @@ impl Names {
     /// The number of the member that a name belongs to.
     pub fn member_number(&self, member: &str) -> Option<i64> {
         let number = member.strip_prefix(&self.cluster)?.strip_prefix('-')?;
-        let plain = number.bytes().all(|byte| byte.is_ascii_digit());
-        number.parse().ok().filter(|_| plain)
+        let is_digits = number.bytes().all(|byte| byte.is_ascii_digit());
+        number.parse().ok().filter(|_| is_digits)
     }
 
     /// Like [`Self::member_number`], for user input. It also accepts the name of the member's pod, as `kubectl get pods`
@@ -264,7 +254,7 @@ impl Names {
     }
 
     /// The Secret with the operator's copy of its external client certificate. It is never mounted.
-    pub fn caller_secret(&self) -> String {
+    pub fn operator_secret(&self) -> String {
         format!("{}-operator-tls", self.cluster)
     }
 
@@ -296,19 +286,19 @@ impl Names {
     /// Whether the cluster needs this name for one of its own objects.
     pub fn is_reserved(&self, name: &str) -> bool {
         let [client, peer] = Side::ALL.map(|side| self.authority(side));
-        let around = [
+        let shared = [
             self.peer_service(),
             self.client_service(),
             self.disruption_budget(),
             self.ca_config_map(),
             self.client_secret(),
-            self.caller_secret(),
+            self.operator_secret(),
             client,
             peer,
         ];
         self.member_number(name).is_some()
             || self.number_of_certificates(name).is_some()
-            || around.iter().any(|own| own == name)
+            || shared.iter().any(|reserved| reserved == name)
     }
 
     /// The URL scheme with which members are called.
@@ -318,7 +308,7 @@ impl Names {
 
     /// The scheme in the members' flags. While they accept both, it is `http`, which every caller can use. etcd's
     /// member list differs once it has been updated.
-    fn first_scheme(&self) -> &'static str {
+    fn advertised_scheme(&self) -> &'static str {
         match self.tls_mode() {
             TlsMode::Tls => "https",
             TlsMode::Both | TlsMode::Plain => "http",
@@ -337,18 +327,18 @@ impl Names {
 
     /// The peer URL with which a member joins.
     pub fn peer_url(&self, number: i64) -> String {
-        let scheme = self.first_scheme();
+        let scheme = self.advertised_scheme();
         format!("{scheme}://{}:{PEER_PORT}", self.host(number))
     }
 
     /// The peer URL that a member should have in etcd's member list.
-    pub fn called_url(&self, number: i64) -> String {
+    pub fn desired_peer_url(&self, number: i64) -> String {
         format!("{}://{}:{PEER_PORT}", self.scheme(), self.host(number))
     }
 
     /// The client URL that a member advertises.
     pub fn client_url(&self, number: i64) -> String {
-        let scheme = self.first_scheme();
+        let scheme = self.advertised_scheme();
         format!("{scheme}://{}:{CLIENT_PORT}", self.host(number))
     }
 
@@ -363,7 +353,7 @@ impl Names {
     }
 
     /// The number of the member that has one of these peer URLs.
-    pub fn number_called(&self, urls: &[String]) -> Option<i64> {
+    pub fn number_of_urls(&self, urls: &[String]) -> Option<i64> {
         urls.iter().find_map(|url| self.number_of_url(url))
     }
 
@@ -425,19 +415,104 @@ impl Names {
     }
 }
 
+/// A member's client port or peer port. Each has its own CA, so that a client certificate cannot be used to join.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Side {
+    /// Between clients and members.
+    Client,
+    /// Among members.
+    Peer,
+}
+
+impl Side {
+    /// Both sides.
+    pub const ALL: [Self; 2] = [Self::Client, Self::Peer];
+
+    /// Its name in objects and in the server's metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Client => "client",
+            Self::Peer => "peer",
+        }
+    }
+
+    /// The file name, without extension, of a member's certificate and key.
+    pub fn leaf(self) -> &'static str {
+        match self {
+            Self::Client => "server",
+            Self::Peer => "peer",
+        }
+    }
+
+    /// The file name of the CA bundle.
+    pub fn bundle_file(self) -> &'static str {
+        match self {
+            Self::Client => "client-ca.crt",
+            Self::Peer => "peer-ca.crt",
+        }
+    }
+}
+
+/// The TLS mode of a member: which connections its client and peer ports accept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TlsMode {
+    /// Only plain connections.
+    Plain,
+    /// Plain and TLS connections, while TLS is switched on or off.
+    Both,
+    /// Only TLS connections with a client certificate.
+    Tls,
+}
+
+impl TlsMode {
+    /// All modes.
+    pub const ALL: [Self; 3] = [Self::Plain, Self::Both, Self::Tls];
+
+    /// Its name in annotations.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Plain => "plain",
+            Self::Both => "both",
+            Self::Tls => "tls",
+        }
+    }
+
+    /// Reads it from annotations.
+    pub fn read(annotations: &BTreeMap<String, String>) -> Option<Self> {
+        let annotated = annotations.get(TLS_MODE_ANNOTATION)?;
+        Self::ALL
+            .into_iter()
+            .find(|known| known.name() == annotated)
+    }
+
+    /// Whether members need certificates in this mode.
+    pub fn has_certificates(self) -> bool {
+        self != Self::Plain
+    }
+
+    /// The schemes of the listen URLs.
+    pub fn schemes(self) -> &'static [&'static str] {
+        match self {
+            Self::Plain => &["http"],
+            Self::Both => &["http", "https"],
+            Self::Tls => &["https"],
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn numbers_come_back_from_names() {
+    fn member_numbers_parse_from_names_and_urls() {
         let names = Names {
             namespace: "prod".into(),
             cluster: "db".into(),
             uid: "u".into(),
             identity: "u".into(),
             secure: false,
-            both: false,
+            accepts_tls_and_plaintext: false,
         };
         for (name, number) in [
             ("db-0", Some(0)),
@@ -452,6 +527,7 @@ mod tests {
         ] {
             assert_eq!(names.member_number(name), number, "{name}");
         }
+
         assert_eq!(names.peer_url(3), "http://db-3-0.db-peer.prod.svc:2380");
         assert_eq!(names.number_of_url(&names.peer_url(3)), Some(3));
         let secure = Names {
@@ -461,11 +537,12 @@ mod tests {
         assert_eq!(secure.peer_url(3), "https://db-3-0.db-peer.prod.svc:2380");
         assert_eq!(names.number_of_url(&secure.peer_url(3)), Some(3));
         let both = Names {
-            both: true,
+            accepts_tls_and_plaintext: true,
             ..secure.clone()
         };
         assert_eq!(both.peer_url(3), names.peer_url(3));
-        assert_eq!(both.called_url(3), secure.peer_url(3));
+        assert_eq!(both.desired_peer_url(3), secure.peer_url(3));
+
         for url in [
             "http://db-3-0.db-peer.test.svc:2380",
             "http://db-3.db-peer.prod.svc:2380",
@@ -473,8 +550,9 @@ mod tests {
         ] {
             assert_eq!(names.number_of_url(url), None, "{url}");
         }
-        for own in ["db-3", "db-3-tls", "db-client-ca", "db-peer-ca", "db-trust"] {
-            assert!(names.is_reserved(own), "{own}");
+
+        for reserved in ["db-3", "db-3-tls", "db-client-ca", "db-peer-ca", "db-trust"] {
+            assert!(names.is_reserved(reserved), "{reserved}");
         }
         assert!(!names.is_reserved("db-3-0-tls") && !names.is_reserved("db-tls"));
     }

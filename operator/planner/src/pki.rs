@@ -1,14 +1,10 @@
-//! A cluster's certificates: its client CA and peer CA, the certificates that they sign, and the CA bundles.
-//!
-//! Owns: the observed state of certificates, Secrets and CA bundles ([`Pki`]), generating certificates ([`issue`];
-//! random, so never part of a plan), the objects that hold them, and TLS connections to members with the operator's own
-//! client certificate ([`connect`]).
+//! A cluster's certificates: its client CA and peer CA, the certificates that they sign, and the CA bundles. [`Pki`] is
+//! their observed state, and [`step`] has the changes to it.
 //!
 //! A member never presents a certificate that another member does not trust yet. First all members trust a new CA, then
 //! it signs, and only then is the old CA removed. The operator verifies at each member that it has loaded new files.
 
 use std::{
-    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     fmt,
     net::IpAddr,
@@ -18,120 +14,31 @@ use std::{
 use contract::clients::Client;
 use jiff::{SignedDuration, Timestamp};
 use pem::{EncodeConfig, LineEnding, Pem};
+use rcgen::KeyPair;
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use sha2::{Digest, Sha256};
-use tls::X509;
-
-pub mod connect;
-mod execute;
-pub mod external;
-pub mod issue;
-pub(crate) mod objects;
-pub mod read;
+use x509::X509;
 
 use crate::{
-    names::{COVER, Names},
-    observe::Target,
+    metadata::ObjectVersion,
+    names::{Names, Side},
 };
 
-use self::external::{ExternalCertificates, Pair};
+pub mod step;
 
 /// Whether a new cluster uses TLS if its spec does not say.
-pub const BY_DEFAULT: bool = true;
+pub const TLS_BY_DEFAULT: bool = true;
+/// The lifetime of a leaf certificate.
+pub const LEAF_LIFE: SignedDuration = SignedDuration::from_hours(90 * 24);
 /// Number of hash digits in a pod's certificate annotations.
-const DIGITS: usize = 16;
+const ANNOTATED_HASH_DIGITS: usize = 16;
 /// How long clients get to load a new CA before members present its certificates. Kubelets refresh mounted Secrets
 /// within two minutes.
 const CLIENT_RELOAD_TIME: SignedDuration = SignedDuration::from_mins(5);
 
-/// A member's client port or peer port. Each has its own CA, so that a client certificate cannot be used to join.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Side {
-    /// Between clients and members.
-    Client,
-    /// Among members.
-    Peer,
-}
-
-impl Side {
-    /// Both sides.
-    pub const ALL: [Self; 2] = [Self::Client, Self::Peer];
-
-    /// Its name in objects and in the server's metrics.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Client => "client",
-            Self::Peer => "peer",
-        }
-    }
-
-    /// The file name, without extension, of a member's certificate and key.
-    pub fn leaf(self) -> &'static str {
-        match self {
-            Self::Client => "server",
-            Self::Peer => "peer",
-        }
-    }
-
-    /// The file name of the CA bundle.
-    pub fn bundle_file(self) -> &'static str {
-        match self {
-            Self::Client => "client-ca.crt",
-            Self::Peer => "peer-ca.crt",
-        }
-    }
-}
-
-/// The TLS mode of a member: which connections its client and peer ports accept.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum TlsMode {
-    /// Only plain connections.
-    Plain,
-    /// Plain and TLS connections, while TLS is switched on or off.
-    Both,
-    /// Only TLS connections with a client certificate.
-    Tls,
-}
-
-impl TlsMode {
-    /// All modes.
-    pub const ALL: [Self; 3] = [Self::Plain, Self::Both, Self::Tls];
-
-    /// Its name in annotations.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Plain => "plain",
-            Self::Both => "both",
-            Self::Tls => "tls",
-        }
-    }
-
-    /// Reads it from annotations.
-    pub fn read(annotations: &BTreeMap<String, String>) -> Option<Self> {
-        let annotated = annotations.get(COVER)?;
-        Self::ALL
-            .into_iter()
-            .find(|known| known.name() == annotated)
-    }
-
-    /// Whether members need certificates in this mode.
-    pub fn has_certificates(self) -> bool {
-        self != Self::Plain
-    }
-
-    /// The schemes of the listen URLs.
-    pub fn schemes(self) -> &'static [&'static str] {
-        match self {
-            Self::Plain => &["http"],
-            Self::Both => &["http", "https"],
-            Self::Tls => &["https"],
-        }
-    }
-}
-
-/// A private key in PEM form. The planner cannot read it, and logs do not show it.
+/// A private key in PEM form. Logs do not show it.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Key(String);
+pub struct Key(pub String);
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -159,14 +66,15 @@ impl Certificate {
     /// Parses all certificates in a PEM text, and skips anything else.
     pub fn read(pem: &str) -> Vec<Self> {
         let found = CertificateDer::pem_slice_iter(pem.as_bytes());
-        found.filter_map(|der| Self::of(&der.ok()?)).collect()
+        found.filter_map(|der| Self::from_der(&der.ok()?)).collect()
     }
 
-    fn of(der: &CertificateDer<'_>) -> Option<Self> {
-        let read = X509::read(der).ok()?;
-        let addresses = read.addresses().iter().map(IpAddr::to_string);
-        let hosts: BTreeSet<String> = read.hosts().iter().cloned().chain(addresses).collect();
-        let (from, until) = read.validity();
+    /// Parses one certificate.
+    pub fn from_der(der: &CertificateDer<'_>) -> Option<Self> {
+        let parsed = X509::read(der).ok()?;
+        let addresses = parsed.addresses().iter().map(IpAddr::to_string);
+        let hosts: BTreeSet<String> = parsed.hosts().iter().cloned().chain(addresses).collect();
+        let (from, until) = parsed.validity();
         // RFC 5280 writes 99991231235959Z into a certificate without an end date. That is a day more than a
         // `Timestamp` can hold.
         let time = |since: Duration| {
@@ -174,8 +82,8 @@ impl Certificate {
             time.unwrap_or(Timestamp::MAX)
         };
         Some(Self {
-            name: read.common_name().unwrap_or_default(),
-            issuer: read.issuer().unwrap_or_default(),
+            name: parsed.common_name().unwrap_or_default(),
+            issuer: parsed.issuer().unwrap_or_default(),
             hosts,
             from: time(from),
             until: time(until),
@@ -204,14 +112,15 @@ impl Certificate {
         self.hosts.contains(host) || wildcard.is_some_and(|any| self.hosts.contains(&any))
     }
 
-    /// Whether this certificate has this public key, given as raw bytes.
-    fn has_key(&self, key: &[u8]) -> bool {
-        let read = X509::read(&CertificateDer::from(self.der.as_slice()));
-        read.is_ok_and(|read| read.public_key() == key)
+    /// Whether a private key in PEM form belongs to this certificate.
+    pub fn has_key(&self, key: &str) -> bool {
+        let parsed = X509::read(&CertificateDer::from(self.der.as_slice()));
+        KeyPair::from_pem(key)
+            .is_ok_and(|key| parsed.is_ok_and(|parsed| parsed.public_key() == key.public_key_raw()))
     }
 
     /// Whether it is not valid yet, because it was created with a clock that was ahead.
-    pub fn is_early(&self, now: Timestamp) -> bool {
+    pub fn is_not_yet_valid(&self, now: Timestamp) -> bool {
         now < self.from
     }
 
@@ -225,9 +134,10 @@ impl Certificate {
         self.at_fraction_of_lifetime(5, 6)
     }
 
-    fn at_fraction_of_lifetime(&self, part: i64, of: i64) -> Timestamp {
-        let (from, until) = (self.from.as_second(), self.until.as_second());
-        let seconds = until.saturating_sub(from) / of * part;
+    fn at_fraction_of_lifetime(&self, numerator: i64, denominator: i64) -> Timestamp {
+        let from = self.from.as_second();
+        let until = self.until.as_second();
+        let seconds = until.saturating_sub(from) / denominator * numerator;
         Timestamp::from_second(from.saturating_add(seconds)).unwrap_or(self.until)
     }
 }
@@ -241,11 +151,22 @@ pub struct Issuer {
     pub key: Key,
 }
 
+impl Issuer {
+    /// Parses a CA and its key; `None` if either is invalid or they do not match.
+    pub fn read(certificate: &str, key: &str) -> Option<Self> {
+        let certificate = Certificate::read(certificate).into_iter().next()?;
+        certificate.has_key(key).then(|| Self {
+            certificate,
+            key: Key(key.to_owned()),
+        })
+    }
+}
+
 /// The content of a CA's Secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Authority {
-    /// This version of it.
-    pub target: Target,
+    /// UID and resourceVersion, for preconditions.
+    pub preconditions: ObjectVersion,
     /// The signing CA; `None` if its key is lost.
     pub current: Option<Issuer>,
     /// The CA that will sign once all members trust it.
@@ -261,23 +182,28 @@ pub struct Authority {
 impl Authority {
     /// All trusted CAs, oldest first. A CA keeps its position when its role changes.
     pub fn trusted_cas(&self) -> Vec<&Certificate> {
-        let issuers = self.current.iter().chain(&self.next);
-        let issuers = issuers.map(|issuer| &issuer.certificate);
+        let issuers = self
+            .current
+            .iter()
+            .chain(&self.next)
+            .map(|issuer| &issuer.certificate);
         self.old.iter().chain(issuers).collect()
     }
 
     /// The CA bundle for members, in PEM form.
     pub fn bundle(&self) -> String {
-        let believed = self.trusted_cas();
-        believed.into_iter().map(Certificate::pem).collect()
+        self.trusted_cas()
+            .into_iter()
+            .map(Certificate::pem)
+            .collect()
     }
 }
 
 /// The ConfigMap with the CA bundles that members trust.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Trust {
-    /// This version of it.
-    pub target: Target,
+pub struct CaBundles {
+    /// UID and resourceVersion, for preconditions.
+    pub preconditions: ObjectVersion,
     /// The client CA bundle, in PEM form.
     pub client: String,
     /// The peer CA bundle, in PEM form.
@@ -286,9 +212,9 @@ pub struct Trust {
     pub since: Option<Timestamp>,
 }
 
-impl Trust {
+impl CaBundles {
     /// One side's CA bundle.
-    pub fn of(&self, side: Side) -> &str {
+    pub fn for_side(&self, side: Side) -> &str {
         match side {
             Side::Client => &self.client,
             Side::Peer => &self.peer,
@@ -297,15 +223,15 @@ impl Trust {
 
     /// The hash of one side's CA bundle, as members report it.
     pub fn sha256(&self, side: Side) -> String {
-        hex::encode(Sha256::digest(self.of(side).as_bytes()))
+        hex::encode(Sha256::digest(self.for_side(side).as_bytes()))
     }
 }
 
 /// The content of a member's certificate Secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberCertificates {
-    /// This version of it.
-    pub target: Target,
+    /// UID and resourceVersion, for preconditions.
+    pub preconditions: ObjectVersion,
     /// Its server certificate; `None` if the Secret was edited by hand.
     pub client: Option<Certificate>,
     /// Its peer certificate; `None` if the Secret was edited by hand.
@@ -318,7 +244,7 @@ pub struct MemberCertificates {
 
 impl MemberCertificates {
     /// One side's certificate.
-    pub fn of(&self, side: Side) -> Option<&Certificate> {
+    pub fn for_side(&self, side: Side) -> Option<&Certificate> {
         match side {
             Side::Client => self.client.as_ref(),
             Side::Peer => self.peer.as_ref(),
@@ -329,8 +255,8 @@ impl MemberCertificates {
 /// The content of the client Secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientSecret {
-    /// This version of it.
-    pub target: Target,
+    /// UID and resourceVersion, for preconditions.
+    pub preconditions: ObjectVersion,
     /// The client certificate; `None` if it is invalid or does not match its key.
     pub certificate: Option<Certificate>,
     /// The CA bundle for clients, in PEM form.
@@ -341,19 +267,19 @@ pub struct ClientSecret {
 
 impl ClientSecret {
     /// Whether the Secret has had these CAs long enough for clients to load them.
-    pub fn have_loaded(&self, trusted: &str, now: Timestamp) -> bool {
+    pub fn has_been_loaded(&self, trusted: &str, now: Timestamp) -> bool {
         let known = Certificate::read(&self.trusted);
-        let wanted = Certificate::read(trusted);
-        wanted.iter().all(|wanted| known.contains(wanted))
+        let desired = Certificate::read(trusted);
+        desired.iter().all(|desired| known.contains(desired))
             && self.since.is_some_and(|since| is_reload_over(since, now))
     }
 }
 
 /// The content of the Secret with the operator's copy of its external client certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Caller {
-    /// This version of it.
-    pub target: Target,
+pub struct OperatorSecret {
+    /// UID and resourceVersion, for preconditions.
+    pub preconditions: ObjectVersion,
     /// The last certificate and key that members were seen to accept; `None` if they would not accept it now.
     pub pair: Option<Pair>,
 }
@@ -383,7 +309,7 @@ pub struct PresentedCertificates {
 
 impl PresentedCertificates {
     /// One side's port.
-    pub fn of(&self, side: Side) -> &Port {
+    pub fn for_side(&self, side: Side) -> &Port {
         match side {
             Side::Client => &self.client,
             Side::Peer => &self.peer,
@@ -394,7 +320,7 @@ impl PresentedCertificates {
 /// The form that is used in pod annotations.
 impl fmt::Display for PresentedCertificates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let short = |hash: &str| hash.chars().take(DIGITS).collect::<String>();
+        let short = |hash: &str| hash.chars().take(ANNOTATED_HASH_DIGITS).collect::<String>();
         let [client, peer] = [&self.client, &self.peer]
             .map(|port| format!("{}.{}", short(&port.certificate), short(&port.bundle)));
         write!(f, "{client}.{peer}")
@@ -407,9 +333,9 @@ pub struct Pod {
     /// The certificates that were last announced to it, from its annotation.
     pub announced: Option<String>,
     /// The certificates that it was last seen to use, from its annotation.
-    pub noted: Option<String>,
+    pub confirmed: Option<String>,
     /// The certificates that it uses now; `None` if it does not report them.
-    pub shown: Option<PresentedCertificates>,
+    pub presented: Option<PresentedCertificates>,
 }
 
 /// The observed state of a cluster's certificates.
@@ -420,21 +346,21 @@ pub struct Pki {
     /// The peer CA.
     pub peer: Option<Authority>,
     /// The CA bundles.
-    pub trust: Option<Trust>,
+    pub ca_bundles: Option<CaBundles>,
     /// Members' certificates, by their number.
     pub members: BTreeMap<i64, MemberCertificates>,
     /// The client Secret.
-    pub clients: Option<ClientSecret>,
+    pub client_secret: Option<ClientSecret>,
     /// Members' pods, by their number.
     pub pods: BTreeMap<i64, Pod>,
     /// External certificates, for each side on which the spec names them.
-    pub given: BTreeMap<Side, ExternalCertificates>,
+    pub external: BTreeMap<Side, ExternalCertificates>,
     /// The operator's copy of its last accepted external client certificate.
-    pub caller: Option<Caller>,
+    pub operator_client: Option<OperatorSecret>,
     /// The archiver's Secret, with its certificate and key.
-    pub archiver: Option<(Target, Pair)>,
+    pub archiver: Option<(ObjectVersion, Pair)>,
     /// The CA rotation request in the EtcdCluster's annotation.
-    pub asked: Option<String>,
+    pub rotation_request: Option<String>,
     /// Names of new CAs that all clients trust, as confirmed by a user.
     pub clients_trust: BTreeSet<String>,
     /// Names of CAs whose key has leaked, as reported by a user.
@@ -454,9 +380,11 @@ impl Pki {
 
     /// Whether a certificate for this member and side can be issued, or taken from an external Secret.
     pub fn can_certify(&self, side: Side, number: i64) -> bool {
-        match self.given.get(&side) {
-            Some(given) => {
-                given.problem.is_none() && !given.is_early && !given.unnamed.contains(&number)
+        match self.external.get(&side) {
+            Some(external) => {
+                external.problem.is_none()
+                    && !external.awaits_client_reload
+                    && !external.uncovered_members.contains(&number)
             }
             None => {
                 let authority = self.authority(side);
@@ -472,17 +400,17 @@ impl Pki {
             return None;
         }
         let issuer = self.authority(side)?.current.as_ref()?;
-        let own = self.members.get(&number)?.of(side)?;
-        let believed = Certificate::read(self.trust.as_ref()?.of(side));
-        let signed = own.issuer == issuer.certificate.name;
-        (signed && believed.contains(&issuer.certificate)).then_some(issuer)
+        let certificate = self.members.get(&number)?.for_side(side)?;
+        let trusted_cas = Certificate::read(self.ca_bundles.as_ref()?.for_side(side));
+        let is_signer = certificate.issuer == issuer.certificate.name;
+        (is_signer && trusted_cas.contains(&issuer.certificate)).then_some(issuer)
     }
 
     /// The desired CA bundle of one side; `None` until there is a CA.
     pub fn bundle(&self, side: Side) -> Option<String> {
-        match self.given.get(&side) {
-            Some(given) => {
-                let trusted = Certificate::read(&given.trusted);
+        match self.external.get(&side) {
+            Some(external) => {
+                let trusted = Certificate::read(&external.trusted);
                 Some(trusted.iter().map(Certificate::pem).collect())
             }
             None => self.authority(side).map(Authority::bundle),
@@ -492,8 +420,8 @@ impl Pki {
     /// The CA bundle for clients, in PEM form. With external certificates it is the members' bundle, which includes the
     /// previous CAs during the switch.
     pub fn trusted_by_clients(&self) -> Option<String> {
-        if self.given.contains_key(&Side::Client) {
-            self.trust.as_ref().map(|trust| trust.client.clone())
+        if self.external.contains_key(&Side::Client) {
+            self.ca_bundles.as_ref().map(|trust| trust.client.clone())
         } else {
             self.client.as_ref().map(Authority::bundle)
         }
@@ -502,13 +430,18 @@ impl Pki {
     /// The names of the client CAs that members trust now, and no longer after the rotation in progress.
     pub fn outgoing_client_cas(&self) -> BTreeSet<String> {
         let names = |pem: &str| -> BTreeSet<String> {
-            let all = Certificate::read(pem).into_iter();
-            all.map(|ca| ca.name).collect()
+            Certificate::read(pem)
+                .into_iter()
+                .map(|ca| ca.name)
+                .collect()
         };
-        if let Some(given) = self.given.get(&Side::Client) {
-            let published = self.trust.as_ref().filter(|_| given.problem.is_none());
-            let published = published.map(|trust| names(&trust.client));
-            return &published.unwrap_or_default() - &names(&given.trusted);
+        if let Some(external) = self.external.get(&Side::Client) {
+            let published = self
+                .ca_bundles
+                .as_ref()
+                .filter(|_| external.problem.is_none())
+                .map(|trust| names(&trust.client));
+            return &published.unwrap_or_default() - &names(&external.trusted);
         }
         let mut trusted = self
             .client
@@ -521,8 +454,8 @@ impl Pki {
     /// The CAs of a side that are known even if their Secret is lost: from the CA bundle, the members' Secrets and the
     /// client Secret.
     pub fn known_authorities(&self, side: Side) -> Vec<Certificate> {
-        let mut known = match &self.trust {
-            Some(trust) => Certificate::read(trust.of(side)),
+        let mut known = match &self.ca_bundles {
+            Some(trust) => Certificate::read(trust.for_side(side)),
             None => Vec::new(),
         };
         if let Some(authority) = self.authority(side) {
@@ -530,22 +463,25 @@ impl Pki {
         }
         let members = self.members.values();
         known.extend(
-            members.flat_map(|leaves| leaves.issuers.get(&side).cloned().unwrap_or_default()),
+            members.flat_map(|certificates| {
+                certificates.issuers.get(&side).cloned().unwrap_or_default()
+            }),
         );
-        if let (Side::Client, Some(clients)) = (side, &self.clients) {
+        if let (Side::Client, Some(clients)) = (side, &self.client_secret) {
             known.extend(Certificate::read(&clients.trusted));
         }
-        let mut names = BTreeSet::new();
-        known.retain(|certificate| names.insert(certificate.sha256()));
+        let mut fingerprints = BTreeSet::new();
+        known.retain(|certificate| fingerprints.insert(certificate.sha256()));
         known
     }
 
     /// The certificates and CA bundles that a member should use, from its Secret and the ConfigMap.
     pub fn expected_certificates(&self, number: i64) -> Option<PresentedCertificates> {
-        let (trust, leaves) = (self.trust.as_ref()?, self.members.get(&number)?);
+        let trust = self.ca_bundles.as_ref()?;
+        let certificates = self.members.get(&number)?;
         let port = |side| {
             Some(Port {
-                certificate: leaves.of(side)?.sha256(),
+                certificate: certificates.for_side(side)?.sha256(),
                 bundle: trust.sha256(side),
             })
         };
@@ -557,7 +493,7 @@ impl Pki {
 }
 
 /// A member's own DNS names.
-fn own_hosts(names: &Names, number: i64, domain: &str) -> BTreeSet<String> {
+fn member_hosts(names: &Names, number: i64, domain: &str) -> BTreeSet<String> {
     let host = names.host(number);
     BTreeSet::from([format!("{host}.{domain}"), host])
 }
@@ -569,13 +505,14 @@ pub fn subject_alt_names(
     number: i64,
     side: Side,
     domain: &str,
-    more: &[String],
+    extra_sans: &[String],
 ) -> BTreeSet<String> {
-    let mut hosts = own_hosts(names, number, domain);
+    let mut hosts = member_hosts(names, number, domain);
     if side == Side::Peer {
         return hosts;
     }
-    let (service, namespace) = (names.client_service(), &names.namespace);
+    let service = names.client_service();
+    let namespace = &names.namespace;
     hosts.extend([
         service.clone(),
         format!("{service}.{namespace}"),
@@ -584,161 +521,46 @@ pub fn subject_alt_names(
     ]);
     hosts.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
     // A certificate's addresses are in canonical form.
-    hosts.extend(more.iter().map(|host| match host.parse::<IpAddr>() {
+    hosts.extend(extra_sans.iter().map(|host| match host.parse::<IpAddr>() {
         Ok(address) => address.to_string(),
         Err(_) => host.clone(),
     }));
     hosts
 }
 
-/// A step that changes certificates. Each has one effect.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Step {
-    /// Create a CA. The first one signs at once; a later one signs when all members trust it.
-    Found {
-        /// The CA's side.
-        side: Side,
-        /// The Secret of the previous CA, if it still exists.
-        replaces: Option<Target>,
-        /// The CAs that stay trusted meanwhile.
-        believed: Vec<Certificate>,
-        /// Whether it is the first CA, so that no other one can have been trusted.
-        first: bool,
-    },
-    /// Create the next CA.
-    Prepare {
-        /// The CA's side.
-        side: Side,
-        /// The CA's Secret.
-        authority: Target,
-    },
-    /// Make the next CA the signing CA.
-    Switch {
-        /// The CA's side.
-        side: Side,
-        /// The CA's Secret.
-        authority: Target,
-    },
-    /// Stop trusting the previous CAs.
-    Forget {
-        /// The CA's side.
-        side: Side,
-        /// The CA's Secret.
-        authority: Target,
-    },
-    /// Write the ConfigMap with the CA bundles.
-    Publish {
-        /// The existing ConfigMap.
-        replaces: Option<Target>,
-        /// Its desired content.
-        trust: Trust,
-    },
-    /// Write a member's certificates. If none is available for a side, that side keeps its current one.
-    Certify {
-        /// The member.
-        member: i64,
-        /// Its existing Secret.
-        replaces: Option<Target>,
-    },
-    /// Write the client Secret.
-    Equip {
-        /// The existing Secret.
-        replaces: Option<Target>,
-        /// Whether the next CA signs the client certificate. All members trust it already.
-        by_next: bool,
-    },
-    /// Save a copy of the operator's external client certificate.
-    Keep {
-        /// The existing Secret.
-        replaces: Option<Target>,
-    },
-    /// Write the archiver's client certificate.
-    CertifyArchiver,
-    /// Annotate a pod, so that its kubelet refreshes the mounted files at once.
-    Tell {
-        /// The member.
-        member: i64,
-        /// UID of the pod.
-        pod: String,
-        /// The certificates that it should use.
-        shown: String,
-    },
-    /// Record on a pod which certificates it was seen to use, so that it is not queried again.
-    Note {
-        /// The member.
-        member: i64,
-        /// UID of the pod.
-        pod: String,
-        /// The certificates that it uses.
-        shown: String,
-    },
-    /// Delete a Secret that is no longer needed: its member is gone, external certificates replace it, or TLS was
-    /// switched off.
-    Discard {
-        /// Its name.
-        name: String,
-        /// The Secret.
-        secret: Target,
-    },
-    /// Delete the ConfigMap with the CA bundles after TLS was switched off.
-    Unpublish(Target),
+/// A certificate chain and its key, in PEM form.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Pair {
+    /// The chain, leaf first.
+    pub certificates: String,
+    /// The key of the leaf.
+    pub key: Key,
 }
 
-impl Step {
-    /// The key for the backoff after a failure: the step's name, plus the member for a renewal, so that other members
-    /// are still renewed.
-    pub fn key(&self) -> Cow<'static, str> {
-        match self {
-            Self::Certify { member, .. } => format!("{} {member}", self.name()).into(),
-            _ => self.name().into(),
-        }
-    }
+/// The external certificates of one side.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExternalCertificates {
+    /// The name of the Secret with the members' certificate.
+    pub secret: String,
+    /// The certificate that members present.
+    pub presented: Pair,
+    /// The CA bundle, in PEM form.
+    pub trusted: String,
+    /// The operator's client certificate.
+    pub operator_client: Pair,
+    /// Whether clients that use the cluster's client Secret still need time to load these CAs.
+    pub awaits_client_reload: bool,
+    /// Members that the certificate is not valid for. The other members can use it.
+    pub uncovered_members: BTreeSet<i64>,
+    /// A problem that affects all members: a reason and a message.
+    pub problem: Option<(&'static str, String)>,
+}
 
-    /// The step's name, for logs, metrics and the operation's record.
-    pub fn name(&self) -> &'static str {
-        match self {
-            Self::Found { .. } => "FoundAuthority",
-            Self::Prepare { .. } => "PrepareAuthority",
-            Self::Switch { .. } => "SwitchAuthority",
-            Self::Forget { .. } => "ForgetAuthority",
-            Self::Publish { .. } => "PublishTrust",
-            Self::Certify { .. } => "CertifyMember",
-            Self::Equip { .. } => "EquipClients",
-            Self::Keep { .. } => "KeepCaller",
-            Self::CertifyArchiver => "CertifyArchiver",
-            Self::Tell { .. } => "TellCertificates",
-            Self::Note { .. } => "NoteCertificates",
-            Self::Discard { .. } => "DiscardSecret",
-            Self::Unpublish(_) => "UnpublishTrust",
-        }
-    }
-
-    /// The event after this step, if there is one: whether it is a warning, its reason and its note.
-    pub fn event(&self) -> Option<(bool, &'static str, String)> {
-        let ca = |side: &Side| format!("the {} CA", side.name());
-        match self {
-            Self::Found {
-                side, first: false, ..
-            } => {
-                let note = format!(
-                    "{} has no key and is replaced by a new CA: the key was lost, or the cluster used external \
-                     certificates",
-                    ca(side)
-                );
-                Some((true, "CAKeyLost", note))
-            }
-            Self::Prepare { side, .. } => {
-                let note = format!("{} is being replaced", ca(side));
-                Some((false, "CARotationStarted", note))
-            }
-            Self::Switch { side, .. } => {
-                let note = format!(
-                    "{} was switched: all members trust the new CA, which signs from now on",
-                    ca(side)
-                );
-                Some((false, "CASwitched", note))
-            }
-            _ => None,
-        }
+impl ExternalCertificates {
+    /// The leaf certificate that members present.
+    pub fn certificate(&self) -> Option<Certificate> {
+        Certificate::read(&self.presented.certificates)
+            .into_iter()
+            .next()
     }
 }

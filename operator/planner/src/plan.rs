@@ -2,7 +2,7 @@
 //!
 //! Each reconciliation evaluates [`RULES`] in order. The first rule that decides wins, and its one step is executed.
 //! The reasons for the order are documented beside each rule, and nowhere else. Each rule has a truth table in
-//! `tests/planner/rules.rs`.
+//! `operator/tests/planner/rules.rs`.
 //!
 //! Invariants:
 //!
@@ -16,23 +16,32 @@
 mod alarms;
 mod backup;
 mod backup_status;
-mod begin;
+mod bootstrap;
 mod certificates;
+mod cluster_id;
+mod conflicts;
+mod create;
 mod deferred;
 mod defrag;
+mod disruption_budget;
 mod facts;
 mod grow;
+mod leadership;
 mod leave;
 mod member_objects;
 mod operation;
 mod origin;
 mod outdated_clients;
+mod pod_problems;
 mod recover;
 mod remount;
 mod repair;
+pub mod report;
 mod restore;
+mod retention;
 mod roll;
-mod shared;
+mod scale_in;
+mod shared_objects;
 mod step;
 mod stopped;
 mod storage;
@@ -42,54 +51,56 @@ mod wal;
 
 use crds::EtcdClusterStatus;
 
-pub use backup_status::{
-    condition as backup_condition, has_window_shrunk, status as backup_status,
-};
-pub use begin::record;
-pub use certificates::condition as certificates_condition;
-pub use facts::{Facts, quorum};
-pub use leave::{departing_members, leaving_member};
-pub use recover::{hash_recovery_request, recovery_message};
-pub use restore::is_restoring;
-pub use roll::{UpdateState, pod_creation_failure, update_state};
-pub use step::{Step, WalStep};
-pub use stopped::is_hibernated;
-pub use storage::are_volumes_retained;
-pub use tls::authentication_lockout;
-
 use crate::{
-    observe::{MemberSeen, Observed},
-    report,
+    message::ConditionReason,
+    observed::{Observed, member::ObservedMember},
 };
 
 use self::{
     Decide::{ReadOnly, WithStatus},
     alarms::clear_alarms,
     backup::{back_up_before_deletion, maintain_backups},
-    begin::{blocked_drain, missing_pod, pod_not_running, unresponsive_member, unschedulable_pod},
-    certificates::{is_reload_pending, next_certificate_step, renew_certificates},
+    certificates::{
+        is_reload_pending, next_certificate_step, renew_certificates, status::tls_status,
+    },
+    cluster_id::{cluster_id_mismatch, isolate_foreign_members},
+    conflicts::{is_tls_mode_known, resolve_conflicts},
     deferred::report_failed_requests,
     defrag::defragment,
     grow::scale_out,
-    leave::{delete_retired_volumes, move_leadership, report_unknown_members, scale_in},
+    leadership::move_leadership,
     member_objects::maintain_member_objects,
     operation::{run_operation, select_operation},
     origin::check_own_archive,
+    pod_problems::{
+        blocked_drain, missing_pod, pod_not_running, unresponsive_member, unschedulable_pod,
+    },
     recover::{record_recovery_state, recover_quorum, refuse_recovery, report_stale_recovery},
     remount::remount_volumes,
     repair::{invalid_flags, replace_member, report_lost_quorum, unknown_name_in_annotation},
     restore::{prepare_restore, switch_to_restored_member},
-    roll::{record_halt, update_crowding_members, update_failed_members, update_member},
-    shared::{
-        cluster_id_mismatch, is_tls_mode_known, isolate_foreign_members, maintain_shared_objects,
-        resolve_conflicts,
+    retention::delete_retired_volumes,
+    roll::{
+        UpdateState, record_halt, update_crowding_members, update_failed_members, update_member,
+        update_state,
     },
+    scale_in::report_unknown_members,
+    shared_objects::maintain_shared_objects,
     stopped::{report_refused_fence, stop_or_start_members},
     storage::{
         grow_volumes, keep_volumes, set_volume_owners, sizes_too_small, snapshot_does_not_fit,
         stalled_resize,
     },
+    tls::authentication_lockout,
     version::{prepare_downgrade, refuse_version, target_version},
+};
+
+pub use self::{
+    create::new_record,
+    facts::{Facts, quorum},
+    leave::departing_members,
+    recover::{hash_recovery_request, recovery_message},
+    step::{Step, WalStep},
 };
 
 /// The next step and the status to report.
@@ -101,25 +112,6 @@ pub struct Plan {
     pub step: Step,
     /// The name of the rule that decided.
     pub rule: &'static str,
-}
-
-/// The reason and message of a condition: why the operator is stalled, or what is in progress.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConditionReason {
-    /// One word in CamelCase, listed in `docs/conditions.md`.
-    pub reason: &'static str,
-    /// What the user should do, or what the operator waits for.
-    pub message: String,
-}
-
-impl ConditionReason {
-    /// Pairs a reason with its message.
-    pub fn new(reason: &'static str, message: impl Into<String>) -> Self {
-        Self {
-            reason,
-            message: message.into(),
-        }
-    }
 }
 
 fn hex(id: u64) -> String {
@@ -249,9 +241,9 @@ pub const RULES: &[Rule] = &[
 pub const AT_REST: &str = "AtRest";
 
 /// Computes the next step and the status from the observed state.
-pub fn plan(seen: &Observed) -> Plan {
-    let facts = Facts::of(seen);
-    let mut status = seen.status.clone();
+pub fn plan(observed: &Observed) -> Plan {
+    let facts = Facts::of(observed);
+    let mut status = observed.status.clone();
     record_known_state(&facts, &mut status);
     let (rule, mut verdict) = decide(&facts, &mut status);
     if verdict.stalled.is_none() {
@@ -272,15 +264,17 @@ pub fn plan(seen: &Observed) -> Plan {
             .or_else(|| unknown_name_in_annotation(&facts))
             .or_else(|| snapshot_does_not_fit(&facts));
     }
+
     if let Some(operation) = &mut status.operation {
         // An earlier operator may have begun the operation.
-        operation.member_name = Some(seen.names.member(operation.member));
+        operation.member_name = Some(observed.names.member(operation.member));
         operation.step = verdict.step.name().to_owned();
-        operation.attempt = 1 + match &seen.failure {
+        operation.attempt = 1 + match &observed.failure {
             Some(failure) if failure.step == operation.step => failure.attempts,
             _ => 0,
         };
     }
+
     report::write(&facts, &verdict, &mut status);
     Plan {
         status,
@@ -334,19 +328,26 @@ impl Verdict {
 
 /// Stores in the status what must be remembered once it is known.
 fn record_known_state(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
-    let seen = facts.seen;
+    let observed = facts.observed;
     status.version = Some(target_version(facts));
     status.cluster_id.clone_from(&facts.cluster_id);
     if status.tls.is_some() || is_tls_mode_known(facts) {
-        status.tls = Some(certificates::status(facts));
+        status.tls = Some(tls_status(facts));
     }
     record_recovery_state(facts, status);
     record_halt(facts, status);
-    let existing = seen
+
+    let existing = observed
         .members
         .keys()
-        .chain(seen.retired.keys())
-        .chain(seen.backups.staged.as_ref().map(|staged| &staged.member));
+        .chain(observed.retired.keys())
+        .chain(
+            observed
+                .backups
+                .staged
+                .as_ref()
+                .map(|staged| &staged.member),
+        );
     let highest = existing.copied().chain(facts.listed_numbers()).max();
     let next = highest.map_or(0, |highest| highest.saturating_add(1));
     status.next_member = status.next_member.max(next);
@@ -372,13 +373,13 @@ fn decide(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> (&'static str, V
 
 fn await_deletion(facts: &Facts<'_>) -> Option<Verdict> {
     let message = "the cluster is being deleted; Kubernetes removes what belongs to it";
-    let deleting = facts.seen.deleting;
+    let deleting = facts.observed.deleting;
     deleting.then(|| Verdict::working(Step::Rest, "Deleting", message))
 }
 
 /// Suspends reconciliation of a paused cluster. Problems that only a user can fix are still reported.
 fn suspend_reconciliation(facts: &Facts<'_>) -> Option<Verdict> {
-    if !facts.seen.spec.paused {
+    if !facts.observed.spec.paused {
         return None;
     }
     let stalled = |verdict: Option<Verdict>| verdict.and_then(|verdict| verdict.stalled);
@@ -386,9 +387,10 @@ fn suspend_reconciliation(facts: &Facts<'_>) -> Option<Verdict> {
         .or_else(|| cluster_id_mismatch(facts))
         .or_else(|| stalled(refuse_recovery(facts)));
     // If all members were stopped on purpose, the missing quorum is no problem.
-    let is_stopped = |seen: &MemberSeen| seen.set.as_ref().is_some_and(|set| set.stopped);
-    let all_stopped = facts.seen.members.values().all(is_stopped);
+    let is_stopped = |member: &ObservedMember| member.set.as_ref().is_some_and(|set| set.stopped);
+    let all_stopped = facts.observed.members.values().all(is_stopped);
     let problem = problem.or_else(|| stalled(report_lost_quorum(facts).filter(|_| !all_stopped)));
+
     let with_hint = problem.map(|ConditionReason { reason, message }| {
         let message = format!(
             "{message}. spec.paused is true: the operator repairs nothing and follows no annotation until you set it \
@@ -427,7 +429,7 @@ fn maintain_certificates(facts: &Facts<'_>) -> Option<Verdict> {
 }
 
 fn refuse_first_version(facts: &Facts<'_>) -> Option<Verdict> {
-    refuse_version(facts).filter(|_| facts.seen.members.is_empty())
+    refuse_version(facts).filter(|_| facts.observed.members.is_empty())
 }
 
 fn continue_operation(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
@@ -455,8 +457,8 @@ fn refuse_small_sizes(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Opti
 
 /// Reports maintenance windows that cannot be parsed, and so never open.
 fn report_invalid_windows(facts: &Facts<'_>) -> Option<Verdict> {
-    let wrong = facts.seen.maintenance.wrong.as_ref()?;
-    let message = format!("{wrong}. Correct spec.maintenanceWindows");
+    let error = facts.observed.maintenance.parse_error.as_ref()?;
+    let message = format!("{error}. Correct spec.maintenanceWindows");
     Some(Verdict::stalled("InvalidSchedule", message))
 }
 
@@ -468,28 +470,26 @@ fn report_unknown_cluster(facts: &Facts<'_>) -> Option<Verdict> {
 }
 
 fn await_quorum(facts: &Facts<'_>) -> Option<Verdict> {
-    let lost = facts.seen.list.is_none();
+    let lost = facts.observed.member_list.is_none();
     lost.then(|| Verdict::working(Step::Wait, "NoQuorum", report::no_quorum(facts)))
 }
 
 /// Reports a rolling update that is halted, or that waits although all members are ready.
 fn await_update(facts: &Facts<'_>) -> Option<Verdict> {
     match update_state(facts) {
-        UpdateState::Halted(because) => {
-            let because = invalid_flags(facts).unwrap_or(because);
-            Some(Verdict::stalled(because.reason, because.message))
+        UpdateState::Halted(cause) => {
+            let cause = invalid_flags(facts).unwrap_or(cause);
+            Some(Verdict::stalled(cause.reason, cause.message))
         }
-        UpdateState::Waits(because) if report::all_ready(facts) => Some(Verdict::working(
-            Step::Wait,
-            because.reason,
-            because.message,
-        )),
+        UpdateState::Waits(cause) if report::are_all_ready(facts) => {
+            Some(Verdict::working(Step::Wait, cause.reason, cause.message))
+        }
         _ => None,
     }
 }
 
 fn await_members(facts: &Facts<'_>) -> Option<Verdict> {
-    if !report::all_ready(facts) {
+    if !report::are_all_ready(facts) {
         let message = "waiting for members to become ready";
         return Some(Verdict::working(Step::Wait, "MembersNotReady", message));
     }

@@ -50,9 +50,12 @@ impl Schedule {
     /// The next scheduled time after this one. A time that daylight saving time skips is delayed by the length of the
     /// gap. A repeated time counts once.
     pub fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
-        let shown = time.to_zoned(self.zone.clone()).datetime();
-        let shown: Zoned = shown.to_zoned(TimeZone::UTC).ok()?;
-        let times = self.crontab.iter_after(shown.timestamp()).ok()?;
+        let wall_clock: Zoned = time
+            .to_zoned(self.zone.clone())
+            .datetime()
+            .to_zoned(TimeZone::UTC)
+            .ok()?;
+        let times = self.crontab.iter_after(wall_clock.timestamp()).ok()?;
         let mut moments = times
             .take(MAX_TRIES)
             .map_while(Result::ok)
@@ -72,33 +75,33 @@ pub struct Maintenance {
     /// When the next window opens.
     pub next: Option<Timestamp>,
     /// The one-line error of a window that cannot be parsed. Such a window never opens.
-    pub wrong: Option<String>,
+    pub parse_error: Option<String>,
 }
 
 impl Maintenance {
     /// Evaluates the windows at `now`.
     pub fn of(windows: &[MaintenanceWindow], now: Timestamp) -> Self {
-        let mut found = Self {
+        let mut maintenance = Self {
             open: (!windows.is_empty()).then_some(false),
             ..Self::default()
         };
         for window in windows {
             match Schedule::read(&window.schedule, window.time_zone.as_deref()) {
                 Ok(schedule) => {
-                    let length = duration::of(&window.duration).unwrap_or_default();
+                    let length = duration::parse(&window.duration).unwrap_or_default();
                     // The window is open now if it opened after this time.
                     let since = now.checked_sub(length).unwrap_or(Timestamp::MIN);
                     let opened = schedule
                         .next_after(since)
                         .is_some_and(|opened| opened <= now);
-                    found.open = found.open.map(|open| open || opened);
-                    let next = schedule.next_after(now).into_iter().chain(found.next);
-                    found.next = next.min();
+                    maintenance.open = maintenance.open.map(|open| open || opened);
+                    let next = schedule.next_after(now).into_iter().chain(maintenance.next);
+                    maintenance.next = next.min();
                 }
-                Err(error) => found.wrong = Some(error),
+                Err(error) => maintenance.parse_error = Some(error),
             }
         }
-        found
+        maintenance
     }
 
     /// Whether automatic maintenance that can wait may start now.
@@ -137,7 +140,8 @@ mod tests {
     }
 
     #[test]
-    fn times_are_those_of_the_clock_in_the_zone() {
+    fn schedule_follows_time_zone_and_daylight_saving() {
+        // The schedule, its time zone, a time, and the next scheduled time after that.
         for (cron, zone, after, next) in [
             (
                 "0 3 * * *",
@@ -202,7 +206,7 @@ mod tests {
             duration: duration.into(),
         };
         let windows = [window("0 2 * * 6", "4h"), window("30 12 * * *", "15m")];
-        let look = |now: &str| Maintenance::of(&windows, now.parse().unwrap());
+        let evaluate = |now: &str| Maintenance::of(&windows, now.parse().unwrap());
         // A Saturday in winter: 2 o'clock is 1 o'clock UTC.
         for (now, open, next) in [
             ("2026-01-03T00:59:59Z", false, "2026-01-03T01:00:00Z"),
@@ -212,21 +216,21 @@ mod tests {
             ("2026-01-04T01:00:00Z", false, "2026-01-04T11:30:00Z"),
             ("2026-01-04T11:44:59Z", true, "2026-01-05T11:30:00Z"),
         ] {
-            let seen = look(now);
-            assert_eq!(seen.open, Some(open), "{now}");
-            assert_eq!(seen.next, Some(next.parse().unwrap()), "{now}");
-            assert_eq!(seen.is_allowed(), open);
+            let maintenance = evaluate(now);
+            assert_eq!(maintenance.open, Some(open), "{now}");
+            assert_eq!(maintenance.next, Some(next.parse().unwrap()), "{now}");
+            assert_eq!(maintenance.is_allowed(), open);
         }
         let none = Maintenance::of(&[], Timestamp::UNIX_EPOCH);
         assert!(none.is_allowed() && none == Maintenance::default());
-        let wrong = [window("0 25 * * *", "1h")];
-        let wrong = Maintenance::of(&wrong, Timestamp::UNIX_EPOCH);
-        assert!(!wrong.is_allowed() && wrong.wrong.unwrap().contains("found 25"));
+        let invalid = [window("0 25 * * *", "1h")];
+        let invalid = Maintenance::of(&invalid, Timestamp::UNIX_EPOCH);
+        assert!(!invalid.is_allowed() && invalid.parse_error.unwrap().contains("found 25"));
     }
 
     #[test]
     fn invalid_schedules_are_reported() {
-        for (cron, zone, word) in [
+        for (cron, zone, expected) in [
             ("0 3 * *", None, "must have five fields"),
             ("0 0 3 * * *", None, "must have five fields"),
             ("61 3 * * *", None, "found 61"),
@@ -236,7 +240,7 @@ mod tests {
         ] {
             let error = Schedule::read(cron, zone).unwrap_err();
             assert!(
-                error.contains(word) && !error.contains('\n'),
+                error.contains(expected) && !error.contains('\n'),
                 "{cron}: {error}"
             );
         }

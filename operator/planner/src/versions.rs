@@ -37,8 +37,8 @@ pub fn text((major, minor): Number) -> String {
 fn release_index(releases: &[Release], version: &str) -> Result<usize, String> {
     let number = parse_version(version)
         .ok_or_else(|| format!("{version} is not a version such as 0.1.0"))?;
-    let place = releases.iter().position(|release| release.cairn == number);
-    place.ok_or_else(|| match releases.last() {
+    let index = releases.iter().position(|release| release.cairn == number);
+    index.ok_or_else(|| match releases.last() {
         // Cairn's own numbers are far below etcd's.
         Some(last) if number.0 == last.etcd.0 && number.0 > last.cairn.0 => {
             let same = releases.iter().rev().find(|known| known.etcd == number);
@@ -69,26 +69,27 @@ pub fn etcd_version(releases: &[Release], version: &str) -> Option<Number> {
 /// # Errors
 /// Why it cannot, and what to do.
 pub fn check(releases: &[Release], from: &[&str], to: &str) -> Result<(), String> {
-    let there = release_index(releases, to)?;
+    let to_index = release_index(releases, to)?;
     let mut oldest: Option<Number> = None;
     for version in from {
-        let here = release_index(releases, version)?;
-        let next = match here.cmp(&there) {
-            Ordering::Less => here + 1,
-            Ordering::Equal => here,
-            Ordering::Greater => here - 1,
+        let from_index = release_index(releases, version)?;
+        let next = match from_index.cmp(&to_index) {
+            Ordering::Less => from_index + 1,
+            Ordering::Equal => from_index,
+            Ordering::Greater => from_index - 1,
         };
-        if next != there {
+        if next != to_index {
             return Err(format!(
                 "members run version {version}, and {to} is more than one release away: go to {} first",
                 text(releases[next].cairn)
             ));
         }
-        let etcd = releases[here].etcd;
+        let etcd = releases[from_index].etcd;
         oldest = Some(oldest.map_or(etcd, |oldest| oldest.min(etcd)));
     }
+
     // The cluster version is that of its oldest member, and is downgraded by one release at a time.
-    let etcd = releases[there].etcd;
+    let etcd = releases[to_index].etcd;
     match oldest {
         Some(oldest) if etcd < oldest && oldest != (etcd.0, etcd.1 + 1) => Err(format!(
             "version {to} matches etcd {}, and all members run {} or newer: a downgrade goes back by one etcd release \
@@ -130,7 +131,7 @@ mod tests {
     ];
 
     #[test]
-    fn this_very_release_is_known() {
+    fn current_version_is_the_newest_release() {
         assert_eq!(
             release_index(RELEASES, env!("CARGO_PKG_VERSION")),
             Ok(RELEASES.len() - 1)
@@ -138,8 +139,8 @@ mod tests {
     }
 
     #[test]
-    fn clusters_go_one_release_at_a_time() {
-        for (from, to, refused) in [
+    fn version_changes_by_one_release_only() {
+        for (from, to, expected_error) in [
             (&[][..], "0.2.0", ""),
             (&[], "1.2.0", "upgrade the operator"),
             (&[], "0.3.0", "does not support version"),
@@ -168,10 +169,10 @@ mod tests {
             let error = check(SOME, from, to).err().unwrap_or_default();
             assert_eq!(
                 error.is_empty(),
-                refused.is_empty(),
+                expected_error.is_empty(),
                 "{from:?} {to}: {error}"
             );
-            assert!(error.contains(refused), "{from:?} {to}: {error}");
+            assert!(error.contains(expected_error), "{from:?} {to}: {error}");
         }
         assert_eq!(
             highest_version(["0.9.0", "x", "0.10.0"].into_iter()),

@@ -10,12 +10,12 @@ use kube::{
     api::{ListParams, Patch, PatchParams, PostParams},
     core::NamespaceResourceScope,
 };
-use operator::names::{CLUSTER_UID, COMPONENT, MEMBER_COMPONENT};
+use planner::names::{CLUSTER_UID, COMPONENT, MEMBER_COMPONENT};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::{
+use crate::{
     changes::{Change, delay_warning},
     cli::{DryRun, Target, WaitFlags},
     goal::{Goal, Progress},
@@ -42,7 +42,8 @@ pub async fn change_cluster(
         print_note(&format!("warning: {warning}"));
     }
     let subject = format!("etcdcluster/{}", target.cluster);
-    let (summary, suffix) = (&change.summary, dry_run_suffix(target.dry_run));
+    let summary = &change.summary;
+    let suffix = dry_run_suffix(target.dry_run);
     match &change.patch {
         None => print(&format!("{subject}: {summary} (unchanged){suffix}"))?,
         Some(_) if target.dry_run == DryRun::None => print(&format!("{subject}: {summary}"))?,
@@ -65,7 +66,7 @@ async fn patch_cluster(
     let name = &target.cluster;
     let params = PatchParams {
         dry_run: target.dry_run == DryRun::Server,
-        field_manager: Some(super::PROGRAM.to_owned()),
+        field_manager: Some(crate::PROGRAM.to_owned()),
         ..PatchParams::default()
     };
     let api = session.api::<EtcdCluster>();
@@ -110,12 +111,13 @@ where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
     K: Clone + Debug + Serialize + DeserializeOwned,
 {
-    let (api, name) = (session.api::<K>(), request.name_any());
+    let api = session.api::<K>();
+    let name = request.name_any();
     let subject = format!("{}/{name}", K::kind(&()).to_lowercase());
     if dry_run != DryRun::Client {
         let params = PostParams {
             dry_run: dry_run == DryRun::Server,
-            field_manager: Some(super::PROGRAM.to_owned()),
+            field_manager: Some(crate::PROGRAM.to_owned()),
         };
         api.create(&params, request)
             .await
@@ -149,8 +151,10 @@ async fn wait_for(
     if !flags.wait {
         return Ok(());
     }
+
     let started = Instant::now();
-    let (mut last_message, mut failures) = (String::new(), 0);
+    let mut last_message = String::new();
+    let mut failures = 0;
     while started.elapsed() < flags.timeout {
         match poll().await {
             Ok(Progress::Done) => return print(&format!("{subject}: done")),
@@ -172,6 +176,7 @@ async fn wait_for(
         }
         sleep(POLL_INTERVAL).await;
     }
+
     bail!(
         "timed out after {}s while waiting for {subject}. The request stays in effect",
         flags.timeout.as_secs()

@@ -9,7 +9,7 @@ use crds::{
 use jiff::Timestamp;
 use kube::ResourceExt;
 
-use super::{cli::RestoreArgs, cluster::join_or_none, goal::Progress, status::format_time};
+use crate::{cli::RestoreArgs, cluster::join_or_none, goal::Progress, status::format_time};
 
 /// A restore that the user has yet to confirm.
 #[derive(Debug)]
@@ -91,11 +91,15 @@ pub fn plan_restore(
     if let Some(other) = others.find(|other| other.is_open()) {
         bail!("the EtcdRestore {} is in progress", other.name_any());
     }
+
     if let Some(time) = args.time {
         ensure!(time <= now, "--time {time} is in the future");
     }
-    let status = cluster.status.as_ref().and_then(|it| it.backup.as_ref());
-    let history = status.and_then(|it| it.history.as_ref());
+    let status = cluster
+        .status
+        .as_ref()
+        .and_then(|status| status.backup.as_ref());
+    let history = status.and_then(|backup| backup.history.as_ref());
     // A history that ended with a quorum recovery can have higher revisions than the cluster.
     if let (Some(wanted), Some(current)) = (args.revision, revision)
         && (args.history.is_none() || args.history.as_ref() == history)
@@ -105,8 +109,10 @@ pub fn plan_restore(
             "--revision {wanted} is in the future: the cluster is at revision {current}. For a revision of an earlier history, give --history"
         );
     }
-    let backup = args.backup.as_ref();
-    let backup = backup
+
+    let backup = args
+        .backup
+        .as_ref()
         .map(|backup| find_backup(&name, backup, backups))
         .transpose()?;
     let moment = Moment {
@@ -123,8 +129,11 @@ pub fn plan_restore(
         skip_safety_backup: args.skip_safety_backup,
         max_downtime: args.max_downtime.map(|time| format!("{}s", time.as_secs())),
     };
-    let request_name = args.name.clone();
-    let request_name = request_name.unwrap_or_else(|| default_name(cluster, "restore", now));
+
+    let request_name = args
+        .name
+        .clone()
+        .unwrap_or_else(|| default_name(cluster, "restore", now));
     let mut request = EtcdRestore::new(&request_name, spec);
     request.metadata.namespace = cluster.namespace();
     let warning = describe_restore(cluster, args, &backup.unwrap_or_default(), revision, now);
@@ -138,8 +147,11 @@ fn describe_restore(
     current_revision: Option<i64>,
     now: Timestamp,
 ) -> String {
-    let archive = cluster.status.as_ref().and_then(|it| it.backup.clone());
-    let archive = archive.unwrap_or_default();
+    let archive = cluster
+        .status
+        .as_ref()
+        .and_then(|status| status.backup.clone())
+        .unwrap_or_default();
     let time = args.time.or(backup.taken_at.as_ref().map(|time| time.0));
     let revision = args.revision.or(backup.revision);
     let moment = match (time, revision, args.index) {
@@ -148,6 +160,7 @@ fn describe_restore(
         (.., Some(index)) => format!("log entry {index}"),
         _ => "the newest moment in the archive".to_owned(),
     };
+
     let mut lines = vec![format!("ALL WRITES AFTER {moment} ARE UNDONE.")];
     // Revisions of different histories cannot be compared.
     let history = args.history.as_ref().or(backup.history.as_ref());
@@ -168,6 +181,7 @@ fn describe_restore(
             start.0
         ));
     }
+
     if !args.keep_users {
         lines.push("Users, roles and passwords go back too, unless EtcdUsers and EtcdRoles manage them. --keep-users keeps all.".to_owned());
     }
@@ -181,6 +195,7 @@ fn describe_restore(
         "All members are replaced. Clients wait during the switch, and their watches end."
             .to_owned(),
     );
+
     format!(
         "This restores the cluster {} in the namespace {}.\n  {}",
         cluster.name_any(),
@@ -190,7 +205,10 @@ fn describe_restore(
 }
 
 pub fn backup_progress(backup: &EtcdBackup) -> Progress {
-    let message = backup.status.as_ref().and_then(|it| it.message.clone());
+    let message = backup
+        .status
+        .as_ref()
+        .and_then(|status| status.message.clone());
     match backup.phase() {
         BackupPhase::Completed | BackupPhase::Expired => Progress::Done,
         BackupPhase::Failed => Progress::Failed(message.unwrap_or_default()),
@@ -199,7 +217,7 @@ pub fn backup_progress(backup: &EtcdBackup) -> Progress {
 }
 
 pub fn restore_progress(restore: &EtcdRestore) -> Progress {
-    let message = restore.status.as_ref().map(|it| it.message.clone());
+    let message = restore.status.as_ref().map(|status| status.message.clone());
     match restore.phase() {
         RestorePhase::Completed => Progress::Done,
         RestorePhase::Failed => Progress::Failed(message.unwrap_or_default()),
@@ -219,7 +237,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::plugin::{
+    use crate::{
         cli::Command,
         fixtures::{cluster, now, parse},
     };
@@ -246,16 +264,21 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_needs_an_archive() {
+    fn backup_without_archive_is_refused() {
         let mut cluster = cluster();
         let backup = plan_backup(&cluster, None, now()).unwrap();
         assert_eq!(backup.name_any(), "db-manual-20261224-180000");
+
         cluster.spec.backup = None;
-        assert!(plan_backup(&cluster, None, now()).is_err());
+        let error = plan_backup(&cluster, None, now()).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "the cluster db has no archive: set spec.backup"
+        );
     }
 
     #[test]
-    fn a_restore_says_what_is_lost() {
+    fn restore_warns_of_lost_writes() {
         let by_time = plan("--time 2026-12-24T18:30:00+01:00 --max-downtime 2m", &[]).unwrap();
         let spec = json!(by_time.request.spec);
         assert_eq!(spec["to"], json!({ "time": "2026-12-24T17:30:00Z" }));

@@ -4,10 +4,10 @@ use anyhow::{Context as _, Result, bail, ensure};
 use crds::{EtcdCluster, status::MemberPhase};
 use jiff::Timestamp;
 use kube::ResourceExt;
-use operator::names::{CLIENTS_TRUST, DEFRAGMENT, FENCE, LEAKED_CA, REPLACE, RESTART, ROTATE_CA};
+use planner::names::{CLIENTS_TRUST, DEFRAGMENT, FENCE, LEAKED_CA, REPLACE, RESTART, ROTATE_CA};
 use serde_json::{Value, json};
 
-use super::{
+use crate::{
     cli::Ca,
     cluster::{ClusterExt, is_named, is_voter, join_or_none},
     goal::Goal,
@@ -167,18 +167,21 @@ fn ensure_tls(cluster: &EtcdCluster) -> Result<()> {
 
 pub fn rotate(cluster: &EtcdCluster, now: Timestamp) -> Result<Change> {
     ensure_tls(cluster)?;
-    let own: Vec<&str> = Ca::ALL
+    let managed: Vec<&str> = Ca::ALL
         .into_iter()
         .filter(|ca| !cluster.has_external_ca(*ca))
         .map(Ca::name)
         .collect();
     ensure!(
-        !own.is_empty(),
+        !managed.is_empty(),
         "the cluster uses your own certificates: to rotate them, update the Secrets that spec.tls names"
     );
     Ok(Change {
         patch: annotation_patch(cluster, ROTATE_CA, Some(&now.to_string())),
-        summary: format!("rotation of the {} CA requested", own.join(" CA and the ")),
+        summary: format!(
+            "rotation of the {} CA requested",
+            managed.join(" CA and the ")
+        ),
         goal: None,
     })
 }
@@ -187,11 +190,13 @@ pub fn rotate(cluster: &EtcdCluster, now: Timestamp) -> Result<Change> {
 pub fn skip_client_wait(cluster: &EtcdCluster) -> Result<Change> {
     ensure_tls(cluster)?;
     // After a lost key the new CA signs already, and members still wait for clients.
-    let newest = cluster.ca_status(Ca::Client).and_then(|ca| {
-        let signing = ca.waits_for_clients_until.as_ref().map(|_| &ca.name);
-        ca.next.as_ref().or(signing)
-    });
-    let newest = newest.context("no CA rotation waits for clients")?;
+    let newest = cluster
+        .ca_status(Ca::Client)
+        .and_then(|ca| {
+            let signing = ca.waits_for_clients_until.as_ref().map(|_| &ca.name);
+            ca.next.as_ref().or(signing)
+        })
+        .context("no CA rotation waits for clients")?;
     Ok(Change {
         patch: add_to_list(cluster, CLIENTS_TRUST, std::slice::from_ref(newest)),
         summary: format!("confirmed that all clients trust {newest:?}"),
@@ -244,9 +249,7 @@ pub fn delay_warning(cluster: &EtcdCluster, goal: Option<&Goal>) -> Option<&'sta
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plugin::fixtures::{
-        cluster, now, patched_annotation, status_mut, strings, with_annotation,
-    };
+    use crate::fixtures::{cluster, now, patched_annotation, status_mut, strings, with_annotation};
 
     #[test]
     fn a_list_keeps_its_other_entries() {

@@ -6,11 +6,11 @@ use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use jiff::Timestamp;
 
-use super::complete::Resource;
+use crate::complete::Resource;
 
 /// Inspect and operate the EtcdClusters of the Cairn operator.
 #[derive(Parser)]
-#[command(name = super::PROGRAM, bin_name = "kubectl cairn", version)]
+#[command(name = crate::PROGRAM, bin_name = "kubectl cairn", version)]
 pub struct Cli {
     #[command(subcommand)]
     pub command: Command,
@@ -180,7 +180,7 @@ pub struct WaitFlags {
     #[arg(long)]
     pub wait: bool,
     /// Maximum time for --wait. The operation continues after it.
-    #[arg(long, default_value = "30m", requires = "wait", value_parser = crate::parse_duration)]
+    #[arg(long, default_value = "30m", requires = "wait", value_parser = crate::text::parse_duration)]
     pub timeout: Duration,
 }
 
@@ -214,7 +214,7 @@ pub struct RestoreArgs {
     #[arg(long)]
     pub skip_safety_backup: bool,
     /// Fail and start the old members again if the cluster is stopped for this long. Default: 15m.
-    #[arg(long, value_name = "DURATION", value_parser = crate::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::text::parse_duration)]
     pub max_downtime: Option<Duration>,
     /// Name of the EtcdRestore. Default: the cluster's name and the time.
     #[arg(long)]
@@ -328,7 +328,7 @@ mod tests {
     use clap::CommandFactory;
 
     use super::*;
-    use crate::plugin::fixtures::parse;
+    use crate::fixtures::parse;
 
     #[test]
     fn the_definition_is_consistent() {

@@ -8,7 +8,7 @@ use crds::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::ResourceExt;
 
-use super::cli::Ca;
+use crate::cli::Ca;
 
 /// Accessors that also work before the operator has written a status.
 pub trait ClusterExt {

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use kube::{Resource, api::ListParams, core::NamespaceResourceScope};
 use serde::de::DeserializeOwned;
 
-use super::{
+use crate::{
     apply::{change_cluster, create_request},
     backups, changes,
     cli::{Cli, Command, DryRun, RecoverArgs, RestoreArgs, RotateArgs, Target},

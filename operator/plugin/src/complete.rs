@@ -22,7 +22,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use kube::{Api, ResourceExt, api::ListParams};
 use tokio::time::timeout;
 
-use super::{
+use crate::{
     PROGRAM,
     backups::completed_backups,
     cli::{Cli, ConnectionFlags},
@@ -117,11 +117,13 @@ fn candidates(words: &[String]) -> Vec<Candidate> {
         words.len(),
         folder.as_deref(),
     );
+
     let wants_flags = words.last().is_some_and(|word| word.starts_with('-'));
     let convert = |candidate: CompletionCandidate| {
         let value = candidate.get_value().to_string_lossy();
         let mut resources = Resource::ALL.into_iter();
-        if let Some(resource) = resources.find(|it| value.ends_with(&it.placeholder())) {
+        if let Some(resource) = resources.find(|resource| value.ends_with(&resource.placeholder()))
+        {
             return Some(Candidate::Lookup(resource));
         }
         if value.starts_with('-') && !wants_flags {
@@ -212,7 +214,7 @@ pub fn script(shell: Shell) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plugin::fixtures::strings;
+    use crate::fixtures::strings;
 
     #[test]
     fn commands_and_flags_have_descriptions() {
@@ -222,8 +224,7 @@ mod tests {
             (&["rotate", "db", "--leaked=p"], "peer\t"),
         ] {
             let found = candidates(&strings(words));
-            let has_line =
-                |it: &Candidate| matches!(it, Candidate::Line(line) if line.starts_with(start));
+            let has_line = |candidate: &Candidate| matches!(candidate, Candidate::Line(line) if line.starts_with(start));
             assert!(found.iter().any(has_line), "{words:?}: {found:?}");
         }
     }

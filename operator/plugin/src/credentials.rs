@@ -10,13 +10,14 @@ use anyhow::{Context as _, Result, bail};
 use crds::EtcdCluster;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use operator::{
-    names::Names,
-    pki::{Issuer, Side, issue::Use},
+use mtls::issue::{Use, sign};
+use planner::{
+    names::{Names, Side},
+    pki::Issuer,
 };
 use tempfile::TempDir;
 
-use super::{
+use crate::{
     cluster::ClusterExt,
     session::{Session, api_error},
 };
@@ -55,14 +56,14 @@ impl Credentials {
         let names = Names::of(cluster);
         let ca_secret = names.authority(Side::Client);
         // The operator keeps the second one only for a cluster with external certificates.
-        let mut secrets = vec![ca_secret.clone(), names.caller_secret()];
+        let mut secrets = vec![ca_secret.clone(), names.operator_secret()];
         let position = if user == User::Root { secrets.len() } else { 0 };
         secrets.insert(position, names.client_secret());
         let mut failures = Vec::new();
         for name in secrets {
             match Self::read(session, &names, &name, name == ca_secret).await {
                 Ok(credentials) => return Ok(Some(credentials)),
-                Err(error) => failures.push(crate::error_chain(&error)),
+                Err(error) => failures.push(crate::text::error_chain(&error)),
             }
         }
         bail!("found no client certificate: {}", failures.join("; "))
@@ -80,15 +81,20 @@ impl Credentials {
                 .map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned())
                 .with_context(|| format!("the Secret {name} has no {key}"))
         };
-        let (mut certificate, mut key) = (entry(CERTIFICATE_FILE)?, entry(KEY_FILE)?);
+
+        let mut certificate = entry(CERTIFICATE_FILE)?;
+        let mut key = entry(KEY_FILE)?;
         if is_ca {
             // As the operator does for itself. The key of the CA stays in memory.
             let issuer = Issuer::read(&certificate, &key)
                 .with_context(|| format!("the Secret {name} has no usable CA"))?;
-            let (hosts, now) = (BTreeSet::new(), Timestamp::now());
-            let root = issuer.sign("root", &hosts, Use::Client, now, ROOT_LIFETIME)?;
-            (certificate, key) = (root.certificate, root.key);
+            let hosts = BTreeSet::new();
+            let now = Timestamp::now();
+            let root = sign(&issuer, "root", &hosts, Use::Client, now, ROOT_LIFETIME)?;
+            certificate = root.certificate;
+            key = root.key;
         }
+
         let ca_bundle = match entry(CA_FILE) {
             Ok(bundle) => bundle,
             Err(_) => read_ca_bundle(session, &names.ca_config_map()).await?,

@@ -13,10 +13,10 @@ use crds::{
     EtcdCluster,
     status::{MemberPhase, MemberStatus, Role},
 };
-use operator::names::CLIENT_PORT;
+use planner::names::CLIENT_PORT;
 use tokio::process::Command;
 
-use super::{
+use crate::{
     cli::{Ca, DryRun, EtcdctlArgs},
     cluster::ClusterExt,
     credentials::{CA_FILE, CERTIFICATE_FILE, Credentials, KEY_FILE, User},
@@ -59,6 +59,7 @@ pub async fn run(session: &Session, args: &EtcdctlArgs) -> Result<ExitCode> {
             member.pod_name
         ));
     }
+
     if args.target.dry_run != DryRun::None {
         let place = if in_pod { "in the pod of" } else { "against" };
         print(&format!(
@@ -68,6 +69,7 @@ pub async fn run(session: &Session, args: &EtcdctlArgs) -> Result<ExitCode> {
         ))?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let status = if in_pod {
         run_in_pod(session, &cluster, member, &args.arguments).await?
     } else {
@@ -117,6 +119,7 @@ async fn run_locally(
         .transpose()
         .context("could not write the certificate to a temporary folder")?;
     let endpoint = format!("{}://{HOST}:{}", scheme(cluster), connection.tunnel.port);
+
     let mut command = Command::new(ETCDCTL);
     command
         .args(arguments)
@@ -133,6 +136,7 @@ async fn run_locally(
         // `connection` has verified the certificate at the end of this tunnel, under the member's name.
         command.env("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "true");
     }
+
     STARTED.store(true, Ordering::Relaxed);
     command.status().await.context("could not run etcdctl")
 }
@@ -149,7 +153,8 @@ async fn run_in_pod(
         // Without a terminal in the pod, ctrl-C would leave a watch running there.
         command.arg("--tty");
     }
-    let (scheme, host) = (scheme(cluster), host_name(cluster, member));
+    let scheme = scheme(cluster);
+    let host = host_name(cluster, member);
     let endpoint = format!("--endpoints={scheme}://{host}:{CLIENT_PORT}");
     command.args(["--", ETCDCTL, &endpoint]);
     if cluster.tls().is_some() {
@@ -166,10 +171,10 @@ fn scheme(cluster: &EtcdCluster) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plugin::fixtures::{cluster, status_mut};
+    use crate::fixtures::{cluster, status_mut};
 
     #[test]
-    fn the_leader_is_the_default_and_stopped_members_are_refused() {
+    fn chooses_leader_and_refuses_stopped_members() {
         let mut cluster = cluster();
         assert_eq!(choose_member(&cluster, None).unwrap().name, "db-0");
         let members = &mut status_mut(&mut cluster).members;

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::ResourceExt;
 
-use super::{cluster::ClusterExt, status::format_condition};
+use crate::{cluster::ClusterExt, status::format_condition};
 
 const PAGE: &str = include_str!("../../../docs/conditions.md");
 const MAX_SUGGESTIONS: usize = 8;
@@ -25,7 +25,9 @@ struct Row {
 }
 
 fn rows() -> Vec<Row> {
-    let (mut rows, mut section, mut columns) = (Vec::new(), "", Vec::new());
+    let mut rows = Vec::new();
+    let mut section = "";
+    let mut columns = Vec::new();
     for line in PAGE.lines() {
         section = line.strip_prefix("## ").unwrap_or(section);
         let Some(line) = line.strip_prefix('|') else {
@@ -56,8 +58,10 @@ fn rows() -> Vec<Row> {
 
 /// All conditions, and the reasons that have a row.
 pub fn topics() -> Vec<String> {
-    let conditions = condition::ALL.iter().chain([&ACCESS_READY]);
-    let conditions = conditions.map(|name| (*name).to_owned());
+    let conditions = condition::ALL
+        .iter()
+        .chain([&ACCESS_READY])
+        .map(|name| (*name).to_owned());
     let reasons = rows().into_iter().flat_map(|row| row.names);
     let mut topics: Vec<String> = conditions.chain(reasons).collect();
     topics.sort();
@@ -85,7 +89,8 @@ pub fn needs_attention(condition: &Condition) -> bool {
 
 /// Turns `[text](page.md#heading)` into `text (page.md#heading)`, and omits targets on the same page.
 fn plain_text(markdown: &str) -> String {
-    let (mut text, mut rest) = (String::new(), markdown);
+    let mut text = String::new();
+    let mut rest = markdown;
     while let Some((before, after)) = rest.split_once("](")
         && let Some((target, after)) = after.split_once(')')
     {
@@ -141,7 +146,7 @@ fn find_rows(name: &str) -> Vec<Row> {
             .cells
             .iter()
             .all(|(_, cell)| cell.starts_with("See the table"));
-        row.names.iter().any(|own| own == name) && !is_reference
+        row.names.iter().any(|row_name| row_name == name) && !is_reference
     });
     rows
 }
@@ -159,6 +164,7 @@ pub fn explain_topic(topic: &str) -> Result<String> {
     if !text.is_empty() {
         return Ok(text);
     }
+
     text = find_mentions(name);
     let reasons: Vec<String> = rows()
         .into_iter()
@@ -195,8 +201,8 @@ fn suggest_topics(topic: &str, topics: &[String]) -> String {
 fn explain_condition(condition: &Condition, now: Timestamp) -> String {
     let mut rows = find_rows(&condition.reason);
     // A reason can have a row under each of several conditions.
-    if let Some(own) = rows.iter().position(|row| row.section == condition.type_) {
-        rows = vec![rows.swap_remove(own)];
+    if let Some(index) = rows.iter().position(|row| row.section == condition.type_) {
+        rows = vec![rows.swap_remove(index)];
     } else if condition.status != "True"
         && let Some(row) = find_rows(&condition.type_).pop()
     {
@@ -242,7 +248,7 @@ pub fn explain_cluster(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plugin::fixtures::{cluster, now, set_condition};
+    use crate::fixtures::{cluster, now, set_condition};
 
     #[test]
     fn every_topic_of_the_page_is_explained() {
@@ -276,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_is_explained_for_the_condition_that_has_it() {
+    fn reason_is_explained_for_its_condition() {
         let mut cluster = cluster();
         let healthy = explain_cluster(&cluster, None, now()).unwrap();
         assert!(healthy.starts_with("No condition"), "{healthy}");

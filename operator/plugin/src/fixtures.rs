@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use kube::ResourceExt;
 use serde_json::{Value, from_value, json};
 
-use super::{
+use crate::{
     cli::Cli,
     members::{LiveMembers, LiveStatus},
 };
@@ -16,7 +16,7 @@ pub fn now() -> Timestamp {
 }
 
 pub fn parse(line: &str) -> Result<Cli, clap::Error> {
-    Cli::try_parse_from([super::PROGRAM].into_iter().chain(line.split(' ')))
+    Cli::try_parse_from([crate::PROGRAM].into_iter().chain(line.split(' ')))
 }
 
 pub fn strings(words: &[&str]) -> Vec<String> {
@@ -91,19 +91,20 @@ pub fn patched_annotation<'a>(patch: &'a Option<Value>, key: &str) -> &'a Value 
 /// Members db-0, db-1, … at these log indexes, with db-0 as the leader. `None` does not respond.
 pub fn live_members(indexes: &[Option<u64>]) -> LiveMembers {
     let members = (0..).zip(indexes).map(|(number, index): (u64, _)| {
-        let status = index.map(|index| LiveStatus {
-            id: number + 1,
-            leader: 1,
-            revision: 50,
-            committed: index,
-            applied: index,
-            last_entry: (7, index),
-            db_size: 2 << 20,
-            db_in_use: 1 << 20,
-            quota: 2 << 30,
-            ..LiveStatus::default()
-        });
-        let status = status.ok_or_else(|| "no response".to_owned());
+        let status = index
+            .map(|index| LiveStatus {
+                id: number + 1,
+                leader: 1,
+                revision: 50,
+                committed: index,
+                applied: index,
+                last_entry: (7, index),
+                db_size: 2 << 20,
+                db_in_use: 1 << 20,
+                quota: 2 << 30,
+                ..LiveStatus::default()
+            })
+            .ok_or_else(|| "no response".to_owned());
         (format!("db-{number}"), status)
     });
     members.collect()

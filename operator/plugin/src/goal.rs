@@ -9,9 +9,9 @@ use crds::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use operator::names::RESTART;
+use planner::names::RESTART;
 
-use super::cluster::ClusterExt;
+use crate::cluster::ClusterExt;
 
 /// The end of an operation on an `EtcdCluster`. Right after a request the status is still `Ready` from before,
 /// so each goal also names an effect of the request.
@@ -93,7 +93,8 @@ impl Goal {
             Self::Ready => is_ready,
             Self::Recovered => {
                 let operation = status.operation.as_ref();
-                is_available && operation.is_none_or(|it| it.r#type != OperationType::Recover)
+                is_available
+                    && operation.is_none_or(|operation| operation.r#type != OperationType::Recover)
             }
         }
     }
@@ -111,7 +112,7 @@ impl Goal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plugin::fixtures::{cluster, set_condition, strings};
+    use crate::fixtures::{cluster, set_condition, strings};
 
     #[test]
     fn the_status_from_before_a_request_reaches_no_goal() {
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_ends_when_all_pods_are_new_and_the_cluster_is_ready() {
+    fn restart_goal_needs_new_pods_and_readiness() {
         let goal = Goal::Restarted("now".to_owned());
         let mut pods = [Pod::default()];
         pods[0]

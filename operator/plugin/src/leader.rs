@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use crds::{EtcdCluster, status::MemberPhase};
 
-use super::{
+use crate::{
     apply::dry_run_suffix,
     cli::{DryRun, Target},
     cluster::{ClusterExt, join_or_none},
@@ -53,9 +53,11 @@ fn plan_transfer<'a>(
         bail!("no leader responds{}", errors.collect::<String>());
     };
     if requested == Some(from) {
-        let (to, to_id) = (from, leader.id);
+        let to = from;
+        let to_id = leader.id;
         return Ok(Transfer { from, to, to_id });
     }
+
     let followers: Vec<(&str, &LiveStatus)> = cluster
         .members()
         .iter()
@@ -70,6 +72,7 @@ fn plan_transfer<'a>(
             join_or_none(followers.iter().map(|(name, _)| name))
         );
     }
+
     let (to, status) = followers
         .into_iter()
         .filter(|(name, _)| requested.is_none_or(|requested| requested == *name))
@@ -85,11 +88,12 @@ fn plan_transfer<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plugin::fixtures::{cluster, live_members};
+    use crate::fixtures::{cluster, live_members};
 
     #[test]
     fn the_follower_with_the_least_lag_is_the_default() {
-        let (cluster, live) = (cluster(), live_members(&[Some(9), Some(9), Some(5)]));
+        let cluster = cluster();
+        let live = live_members(&[Some(9), Some(9), Some(5)]);
         let target = |requested| {
             let transfer = plan_transfer(&cluster, &live, requested).unwrap();
             (transfer.from, transfer.to, transfer.to_id)
@@ -102,7 +106,8 @@ mod tests {
     #[test]
     fn both_members_must_respond() {
         let error = |indexes: &[Option<u64>], requested| {
-            let (cluster, live) = (cluster(), live_members(indexes));
+            let cluster = cluster();
+            let live = live_members(indexes);
             let error = plan_transfer(&cluster, &live, requested).unwrap_err();
             error.to_string()
         };

@@ -1,10 +1,15 @@
 //! `kubectl cairn`: the operator's program as a kubectl plugin.
 //!
-//! It uses only what users can also do by hand: annotations, spec fields, `EtcdBackup`, `EtcdRestore`
-//! and etcd's API. The operator checks each request again, so the checks here only make errors come earlier.
+//! Owns: the commands, their output and their completion. It uses only what users can also do by hand: annotations,
+//! spec fields, `EtcdBackup`, `EtcdRestore` and etcd's API.
 //!
-//! Start reading in [`cli`], then [`commands`]. [`changes`], [`backups`], [`recovery`], [`goal`], [`status`],
-//! [`explain`] and [`redact`] do no I/O.
+//! Must never know: how the operator reconciles. The operator checks each request again, so the checks here only make
+//! errors come earlier.
+//!
+//! Start reading in `cli.rs`, then `commands.rs`. `changes.rs`, `backups.rs`, `recovery.rs`, `goal.rs`, `status.rs`,
+//! `explain.rs` and `redact.rs` do no I/O.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod apply;
 mod backups;
@@ -27,6 +32,7 @@ mod report;
 mod session;
 mod status;
 mod terminal;
+pub mod text;
 mod tunnel;
 
 use std::{env, ffi::OsString, iter, path::Path, pin::pin, process::ExitCode, time::Duration};
@@ -80,7 +86,7 @@ fn block_on(work: impl Future<Output = Result<ExitCode>>) -> ExitCode {
             result
         });
     result.unwrap_or_else(|error| {
-        terminal::print_note(&format!("error: {}", crate::error_chain(&error)));
+        terminal::print_note(&format!("error: {}", crate::text::error_chain(&error)));
         ExitCode::FAILURE
     })
 }
@@ -101,6 +107,7 @@ async fn run_until_signal(work: impl Future<Output = Result<ExitCode>>) -> Resul
             kind
         }));
     }
+
     let mut work = pin!(work);
     let kind = tokio::select! {
         biased;

@@ -9,7 +9,8 @@ use crds::{
 };
 use futures::future::join_all;
 use kube::ResourceExt;
-use operator::{etcd::LAST_ENTRY, names::Names, pki::connect::connect_tls};
+use mtls::connect::connect_tls;
+use planner::{etcd::LAST_ENTRY, names::Names};
 use proto::etcdserverpb::{
     MoveLeaderRequest, StatusRequest, maintenance_client::MaintenanceClient,
 };
@@ -17,7 +18,7 @@ use rustls_pki_types::ServerName;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{
+use crate::{
     cluster::ClusterExt,
     credentials::{Credentials, User},
     session::Session,
@@ -93,8 +94,8 @@ impl Connection {
     ) -> Result<Self> {
         let connect = async {
             let tunnel = Tunnel::open(session, &member.pod_name).await?;
-            let endpoint = Endpoint::from_shared(format!("http://{HOST}:{}", tunnel.port))?;
-            let endpoint = endpoint.timeout(CALL_TIMEOUT);
+            let endpoint = Endpoint::from_shared(format!("http://{HOST}:{}", tunnel.port))?
+                .timeout(CALL_TIMEOUT);
             let channel = match credentials {
                 None => endpoint.connect().await?,
                 Some(pem) => {
@@ -178,9 +179,9 @@ impl Connections {
             let status = match connection {
                 Ok(connection) => {
                     let status = connection.status().await;
-                    status.map_err(|error| crate::error_chain(&error))
+                    status.map_err(|error| crate::text::error_chain(&error))
                 }
-                Err(error) => Err(crate::error_chain(error)),
+                Err(error) => Err(crate::text::error_chain(error)),
             };
             (name.clone(), status)
         });
@@ -195,7 +196,7 @@ pub async fn query(session: &Session, cluster: &EtcdCluster) -> LiveMembers {
         Err(error) => cluster
             .members()
             .iter()
-            .map(|member| (member.name.clone(), Err(crate::error_chain(&error))))
+            .map(|member| (member.name.clone(), Err(crate::text::error_chain(&error))))
             .collect(),
     }
 }
@@ -203,10 +204,10 @@ pub async fn query(session: &Session, cluster: &EtcdCluster) -> LiveMembers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plugin::fixtures::{cluster, status_mut, strings};
+    use crate::fixtures::{cluster, status_mut, strings};
 
     #[test]
-    fn a_member_has_the_name_of_its_endpoint() {
+    fn host_name_comes_from_status_endpoints() {
         let mut cluster = cluster();
         let long = "db-1-0.db-peer.prod.svc.cluster.local";
         status_mut(&mut cluster).endpoints = strings(&[&format!("https://{long}:2379")]);

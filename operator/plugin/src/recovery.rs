@@ -6,13 +6,13 @@ use crds::{
     status::{MemberPhase, MemberStatus, Role, condition::AVAILABLE},
 };
 use kube::ResourceExt;
-use operator::{
+use planner::{
     names::{FENCE, RECOVER},
     plan::hash_recovery_request,
 };
 use serde_json::json;
 
-use super::{
+use crate::{
     changes::{Change, annotation_patch},
     cli::RecoverArgs,
     cluster::{ClusterExt, is_named, join_or_none},
@@ -66,6 +66,7 @@ impl Recovery {
                     )
                 })?,
         };
+
         let name = &from.name;
         ensure!(
             from.role != Role::Learner,
@@ -76,13 +77,16 @@ impl Recovery {
             !fenced.iter().any(|entry| is_named(from, entry)),
             "{name} is fenced: unfence it first"
         );
+
         let mut discard: Vec<String> = members()
             .map(|member| member.name.clone())
             .filter(|member| member != name)
             .collect();
         let prefix = format!("{}-", cluster.name_any());
         for other in &args.discard {
-            let other = cluster.find_member(other).map_or(other, |it| &it.name);
+            let other = cluster
+                .find_member(other)
+                .map_or(other, |member| &member.name);
             let number = other.strip_prefix(&prefix);
             ensure!(
                 other != name && number.is_some_and(|number| number.parse::<u32>().is_ok()),
@@ -107,29 +111,34 @@ impl Recovery {
             None => "it does not respond".to_owned(),
         };
         let mut lines = vec![format!("{from} continues alone: {}.", position(from))];
-        let own = last_entry(live, from);
+        let survivor_entry = last_entry(live, from);
         for member in &self.discard {
-            let is_ahead = own.is_some() && last_entry(live, member) > own;
+            let is_ahead = survivor_entry.is_some() && last_entry(live, member) > survivor_entry;
             let remark = if is_ahead { ", WHICH IS NEWER" } else { "" };
             lines.push(format!(
                 "{member} is discarded: {}{remark}.",
                 position(member)
             ));
         }
-        let recovery = cluster.status.as_ref().and_then(|it| it.recovery.as_ref());
-        if let Some(seen) = recovery.and_then(|recovery| recovery.last_seen.as_ref()) {
+
+        let recovery = cluster
+            .status
+            .as_ref()
+            .and_then(|status| status.recovery.as_ref());
+        if let Some(last) = recovery.and_then(|recovery| recovery.last_seen.as_ref()) {
             lines.push(format!(
                 "Before the failure, {} had entry {} of term {} at {}.",
-                seen.member, seen.index, seen.term, seen.seen_at.0
+                last.member, last.index, last.term, last.seen_at.0
             ));
-            let seen_index = u64::try_from(seen.index).unwrap_or_default();
-            if let Some((_, index)) = own.filter(|(_, index)| *index < seen_index) {
+            let seen_index = u64::try_from(last.index).unwrap_or_default();
+            if let Some((_, index)) = survivor_entry.filter(|(_, index)| *index < seen_index) {
                 lines.push(format!(
                     "Log entries lost: at least {}.",
                     seen_index - index
                 ));
             }
         }
+
         lines.push(
             "WRITES THAT ONLY THE DISCARDED MEMBERS HAVE ARE LOST. Their PVCs are kept.".to_owned(),
         );
@@ -143,6 +152,7 @@ impl Recovery {
             "Afterwards, restart all clients that watch or cache: revisions may be reused."
                 .to_owned(),
         );
+
         format!(
             "This recovers the cluster {} in the namespace {} from one member.\n  {}",
             cluster.name_any(),
@@ -160,7 +170,10 @@ impl Recovery {
         }
         let mut value = request.to_string();
         // The operator ignores the value that the annotation had while there was a quorum. A space makes it a new one.
-        let recovery = cluster.status.as_ref().and_then(|it| it.recovery.as_ref());
+        let recovery = cluster
+            .status
+            .as_ref()
+            .and_then(|status| status.recovery.as_ref());
         if recovery.and_then(|recovery| recovery.request.as_ref())
             == Some(&hash_recovery_request(&value))
         {
@@ -187,7 +200,7 @@ mod tests {
     use serde_json::{Value, from_str, from_value};
 
     use super::*;
-    use crate::plugin::{
+    use crate::{
         cli::Command,
         fixtures::{
             cluster, live_members, parse, patched_annotation, set_condition, status_mut,

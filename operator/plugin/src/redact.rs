@@ -87,7 +87,8 @@ impl Redactor {
     }
 
     fn hide_extra_arg(&mut self, arg: &mut Value) {
-        let (name, value) = (text(&arg["name"]), text(&arg["value"]));
+        let name = text(&arg["name"]);
+        let value = text(&arg["value"]);
         let is_harmless = is_number_or_switch(value) || has_prefix(name, &HARMLESS_FLAGS);
         if (is_sensitive(name) || !is_harmless)
             && let Some(value) = arg.get_mut("value")
@@ -144,7 +145,9 @@ impl Redactor {
         match value {
             Value::String(text) => *text = self.scrub(text),
             Value::Array(items) => items.iter_mut().for_each(|item| self.scrub_strings(item)),
-            Value::Object(fields) => fields.values_mut().for_each(|it| self.scrub_strings(it)),
+            Value::Object(fields) => fields
+                .values_mut()
+                .for_each(|field| self.scrub_strings(field)),
             _ => {}
         }
     }
@@ -183,7 +186,7 @@ fn hide_url_credentials(text: &str) -> String {
         result.push_str("://");
         let end = part.find(|c: char| c.is_whitespace() || "/\"".contains(c));
         match part[..end.unwrap_or(part.len())].rfind('@') {
-            Some(at) => result.extend([HIDDEN, &part[at..]]),
+            Some(index) => result.extend([HIDDEN, &part[index..]]),
             None => result.push_str(part),
         }
     }

@@ -22,10 +22,10 @@ use kube::{
     Api, Resource, ResourceExt,
     api::{ApiResource, DynamicObject, ListParams, LogParams},
 };
-use operator::names::{BACKUP_OF, CLUSTER};
+use planner::names::{BACKUP_OF, CLUSTER};
 use serde_json::{Value, json};
 
-use super::{
+use crate::{
     cli::ReportArgs,
     members,
     redact::{OWN_CONTAINERS, Redactor},
@@ -65,8 +65,10 @@ pub async fn run(session: &Session, args: &ReportArgs) -> Result<()> {
         now.strftime("%Y%m%d-%H%M%S")
     );
     let archive = pack_archive(&folder, &contents.redact()?, now)?;
-    let path = args.file.clone();
-    let path = path.unwrap_or_else(|| format!("{folder}.tar.gz").into());
+    let path = args
+        .file
+        .clone()
+        .unwrap_or_else(|| format!("{folder}.tar.gz").into());
     write_new_file(&path, &archive)
         .with_context(|| format!("could not write {}", path.display()))?;
     print(&format!(
@@ -83,7 +85,8 @@ struct Collector<'a> {
 
 impl Collector<'_> {
     async fn collect(&mut self, cluster: &EtcdCluster, now: Timestamp) {
-        let (name, namespace) = (cluster.name_any(), cluster.namespace());
+        let name = cluster.name_any();
+        let namespace = cluster.namespace();
         let here = namespace.as_deref();
         let everything = ListParams::default();
         let labelled = |label: &str| ListParams::default().labels(&format!("{label}={name}"));
@@ -116,7 +119,9 @@ impl Collector<'_> {
         self.add(claims, &labelled(BACKUP_OF), |_| true).await;
 
         let objects = self.contents.objects.values().flatten();
-        let names: BTreeSet<String> = objects.map(|it| text(it, "/metadata/name")).collect();
+        let names: BTreeSet<String> = objects
+            .map(|object| text(object, "/metadata/name"))
+            .collect();
         let is_own = |event: &Value| {
             let subject = text(event, "/involvedObject/name");
             names.contains(&subject) || is_member_object(&name, &subject)
@@ -189,10 +194,8 @@ impl Collector<'_> {
     }
 
     async fn add_logs(&mut self, pod: &Value) {
-        let (namespace, name) = (
-            text(pod, "/metadata/namespace"),
-            text(pod, "/metadata/name"),
-        );
+        let namespace = text(pod, "/metadata/namespace");
+        let name = text(pod, "/metadata/name");
         let api: Api<Pod> = Api::namespaced(self.session.client.clone(), &namespace);
         let containers = pod["status"]["containerStatuses"].as_array();
         for container in containers.into_iter().flatten() {
@@ -201,6 +204,7 @@ impl Collector<'_> {
                 continue;
             }
             let has_restarted = container["restartCount"].as_i64() > Some(0);
+
             let runs = [
                 Some((false, "log")),
                 has_restarted.then_some((true, "previous.log")),
@@ -226,7 +230,7 @@ impl Collector<'_> {
 
     fn add_error(&mut self, action: &str, error: kube::Error) {
         let error = api_error(action, error);
-        self.contents.errors.push(crate::error_chain(&error));
+        self.contents.errors.push(crate::text::error_chain(&error));
     }
 }
 
@@ -243,7 +247,7 @@ fn text(object: &Value, pointer: &str) -> String {
 fn is_member_object(cluster: &str, name: &str) -> bool {
     let suffix = name
         .strip_prefix(cluster)
-        .and_then(|it| it.strip_prefix('-'));
+        .and_then(|rest| rest.strip_prefix('-'));
     suffix.is_some_and(|suffix| {
         suffix
             .strip_suffix("-0")
@@ -310,7 +314,7 @@ mod tests {
     use flate2::read::GzDecoder;
 
     use super::*;
-    use crate::plugin::fixtures::now;
+    use crate::fixtures::now;
 
     #[test]
     fn the_archive_has_the_redacted_files() {

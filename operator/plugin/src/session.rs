@@ -12,7 +12,7 @@ use kube::{
 };
 use tokio::process::Command;
 
-use super::{cli::ConnectionFlags, cluster::join_or_none};
+use crate::{cli::ConnectionFlags, cluster::join_or_none};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(60);

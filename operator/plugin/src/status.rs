@@ -10,9 +10,9 @@ use crds::{
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
-use operator::names::FENCE;
+use planner::names::FENCE;
 
-use super::{
+use crate::{
     cli::Ca,
     cluster::{ClusterExt, is_named},
     explain::needs_attention,
@@ -102,6 +102,7 @@ fn activity_node(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timesta
     if cluster.spec.paused {
         lines.push("spec.paused is true: the operator only renews certificates.".to_owned());
     }
+
     if let Some(operation) = &status.operation {
         let members: Vec<String> = operation
             .members()
@@ -117,6 +118,7 @@ fn activity_node(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timesta
             if is_overdue { ", overdue" } else { "" }
         ));
     }
+
     // Ready only repeats the message of one of these two.
     let is_explained = [STALLED, RECONCILING]
         .iter()
@@ -127,10 +129,11 @@ fn activity_node(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timesta
         .filter(|condition| needs_attention(condition))
         .filter(|condition| !(is_explained && condition.type_ == READY));
     lines.extend(conditions.map(|condition| format_condition(condition, now)));
+
     let next_defrag = status
         .defrag
         .as_ref()
-        .and_then(|it| it.next_run_time.as_ref());
+        .and_then(|defrag| defrag.next_run_time.as_ref());
     let text = if lines.is_empty() {
         "Activity: none"
     } else {
@@ -171,6 +174,7 @@ fn members(
             .iter()
             .map(|id| format!(", cluster ID {id}")),
     );
+
     let mut rows = vec![COLUMNS.map(str::to_owned)];
     let mut details = vec![Vec::new()];
     let fenced = cluster.list_annotation(FENCE);
@@ -178,10 +182,15 @@ fn members(
     let mut errors = live.values().map(|status| status.as_ref().err());
     let first_error = errors.next().flatten();
     let common_error = first_error.filter(|_| errors.all(|error| error == first_error));
+
     for member in &status.members {
         let response = live.get(&member.name);
-        let own = response.and_then(|response| response.as_ref().ok());
-        rows.push(member_row(member, own, leader.map(|(_, leader)| leader)));
+        let member_status = response.and_then(|response| response.as_ref().ok());
+        rows.push(member_row(
+            member,
+            member_status,
+            leader.map(|(_, leader)| leader),
+        ));
         let mut lines: Vec<String> = member.message.iter().cloned().collect();
         lines.extend(time_line(
             "Not ready since",
@@ -192,7 +201,7 @@ fn members(
             lines.push("Fenced".to_owned());
         }
         match response {
-            Some(Ok(own)) => lines.extend(own.errors.iter().cloned()),
+            Some(Ok(member_status)) => lines.extend(member_status.errors.iter().cloned()),
             Some(Err(error)) if common_error.is_none() => {
                 lines.push(format!("No live status: {error}"));
             }
@@ -200,6 +209,7 @@ fn members(
         }
         details.push(lines);
     }
+
     let mut children: Vec<Node> = align_columns(&rows)
         .into_iter()
         .zip(details)
@@ -211,26 +221,32 @@ fn members(
 
 fn member_row(
     member: &MemberStatus,
-    own: Option<&LiveStatus>,
+    member_status: Option<&LiveStatus>,
     leader: Option<&LiveStatus>,
 ) -> [String; COLUMNS.len()] {
-    let both = own.zip(leader);
+    let with_leader = member_status.zip(leader);
     // The operator notices a new leader only at its next reconciliation.
-    let role = match both {
-        Some((own, leader)) if own.id == leader.id => "Leader".to_owned(),
-        Some((own, _)) if !own.is_learner => "Voter".to_owned(),
+    let role = match with_leader {
+        Some((member_status, leader)) if member_status.id == leader.id => "Leader".to_owned(),
+        Some((member_status, _)) if !member_status.is_learner => "Voter".to_owned(),
         _ => format!("{:?}", member.role),
     };
-    let lag = both.map(|(own, leader)| leader.committed.saturating_sub(own.applied));
-    let db_size = own.map(|own| format_size(own.db_size));
-    let quota = own.and_then(|own| own.db_size.saturating_mul(100).checked_div(own.quota));
+    let lag = with_leader
+        .map(|(member_status, leader)| leader.committed.saturating_sub(member_status.applied));
+    let db_size = member_status.map(|member_status| format_size(member_status.db_size));
+    let quota = member_status.and_then(|member_status| {
+        member_status
+            .db_size
+            .saturating_mul(100)
+            .checked_div(member_status.quota)
+    });
     [
         member.name.clone(),
         role,
         format!("{:?}", member.phase),
         or_unknown(lag.map(|lag| lag.to_string())),
         or_unknown(db_size.or_else(|| member.db_size.clone())),
-        or_unknown(own.map(|own| format_size(own.db_in_use))),
+        or_unknown(member_status.map(|member_status| format_size(member_status.db_in_use))),
         or_unknown(quota.map(|percent| format!("{percent}%"))),
         or_unknown(member.version.clone()),
         or_unknown(member.node.clone()),
@@ -238,7 +254,10 @@ fn member_row(
 }
 
 fn certificates(cluster: &EtcdCluster, now: Timestamp) -> Node {
-    let tls = cluster.status.as_ref().and_then(|it| it.tls.as_ref());
+    let tls = cluster
+        .status
+        .as_ref()
+        .and_then(|status| status.tls.as_ref());
     let change = tls.and_then(|tls| tls.change);
     let mut lines: Vec<String> = Vec::new();
     lines.extend(change.map(|step| format!("TLS is being switched on or off: step {step:?}")));
@@ -274,8 +293,10 @@ fn authority(label: &str, ca: &AuthorityStatus, now: Timestamp) -> Node {
         ),
     ];
     let outdated = ca.outdated_clients.iter().flat_map(|clients| {
-        let names = clients.names.iter();
-        let names = names.map(|name| format!("Still uses the old CA: {name:?}"));
+        let names = clients
+            .names
+            .iter()
+            .map(|name| format!("Still uses the old CA: {name:?}"));
         let members = clients.unchecked_members.iter();
         names.chain(members.map(|member| format!("The clients of {member} are not known")))
     });
@@ -364,12 +385,10 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
-    use crate::plugin::fixtures::{
-        cluster, live_members, now, set_condition, status_mut, with_annotation,
-    };
+    use crate::fixtures::{cluster, live_members, now, set_condition, status_mut, with_annotation};
 
     #[test]
-    fn a_healthy_cluster() {
+    fn renders_healthy_cluster() {
         let expected = r#"prod/db: Running, 3/3 ready, version 0.1.0
 ├── Activity: none
 ├── Members: leader db-0, revision 50, cluster ID c1
@@ -392,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_shows_what_it_waits_for() {
+    fn renders_operation_and_its_obstacle() {
         let mut cluster = with_annotation(cluster(), FENCE, "db-2");
         set_condition(&mut cluster, READY, "False", "Updating", "waits for db-2");
         set_condition(

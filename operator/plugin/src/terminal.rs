@@ -27,8 +27,10 @@ pub async fn confirm(cluster: &str) -> Result<()> {
         "nothing was changed: stdin is not a terminal. Add --yes to continue without confirmation"
     );
     let _ = write!(io::stderr(), "Type the name of the cluster to continue: ");
-    let answer = spawn_blocking(|| io::stdin().lines().next()).await?;
-    let answer = answer.transpose().context("could not read the answer")?;
+    let answer = spawn_blocking(|| io::stdin().lines().next())
+        .await?
+        .transpose()
+        .context("could not read the answer")?;
     ensure!(
         answer.is_some_and(|answer| answer.trim() == cluster),
         "nothing was changed: the answer was not {cluster:?}"

@@ -3,13 +3,13 @@
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail};
-use operator::names::CLIENT_PORT;
+use planner::names::CLIENT_PORT;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, BufReader, copy, sink},
     process::Child,
 };
 
-use super::session::Session;
+use crate::session::Session;
 
 /// The address that the port is on.
 pub const HOST: &str = "127.0.0.1";
@@ -33,6 +33,7 @@ impl Tunnel {
             .process_group(0)
             .spawn()
             .context("could not run kubectl")?;
+
         let pipes = kubectl.stdout.take().zip(kubectl.stderr.take());
         let (stdout, mut stderr) = pipes.context("kubectl has no pipes")?;
         let mut lines = BufReader::new(stdout).lines();
@@ -48,6 +49,7 @@ impl Tunnel {
                 });
             }
         }
+
         let mut message = String::new();
         stderr.read_to_string(&mut message).await?;
         let last_line = message

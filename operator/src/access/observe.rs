@@ -10,22 +10,30 @@ use http::Request;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
 use kube::{Api, Client, ResourceExt, api::ListParams};
+use mtls::connect::ConnectionSettings;
+use planner::{
+    access::{
+        plan::{Cluster, Managed, ObservedAccess, ObservedPassword, ObservedSecret, Signer},
+        settings::{
+            KubernetesIssuer, ObservedConfigMap, ObservedPod, ObservedSettings, normalize_keys,
+        },
+        store::{Password, PasswordCheck, Store, Version},
+    },
+    desired::access::ACCESS_VOLUME,
+    message::ConditionReason,
+    metadata::{ObjectVersion, is_labelled},
+    names::ACCESS_FILES,
+    observed::{Observed, certificates::text},
+    pki::Certificate,
+};
 use serde_json::Value;
 
 use crate::{
     Error,
-    desired::ACCESS_VOLUME,
-    names::ACCESS_FILES,
-    observe::{Observed, Target, is_labelled, list, read, with_timeout},
-    pki::{Certificate, issue::is_key_of, read::text},
-    plan::ConditionReason,
+    observe::{list, read, with_timeout},
 };
 
-use super::{
-    plan::{Cluster, Managed, PasswordSeen, SecretSeen, Seen, Signer},
-    settings::{KubernetesIssuer, MapSeen, PodSeen, SettingsSeen, normalize_keys},
-    store::{Connect, Password, PasswordCheck, Session, Store, Version},
-};
+use super::session::{Connect, Session};
 
 /// Maximum length of a password in bytes: bcrypt takes no more.
 const MAX_PASSWORD_BYTES: usize = 72;
@@ -50,12 +58,12 @@ pub struct Memory {
 struct CheckedPassword {
     secret: String,
     store: Version,
-    at: Timestamp,
+    checked_at: Timestamp,
 }
 
 impl CheckedPassword {
-    fn holds(&self, secret: &str, store: Version, now: Timestamp) -> bool {
-        let is_recent = now.duration_since(self.at).abs() < RECHECK_AFTER;
+    fn is_valid_for(&self, secret: &str, store: Version, now: Timestamp) -> bool {
+        let is_recent = now.duration_since(self.checked_at).abs() < RECHECK_AFTER;
         self.secret == secret
             && self.store.cluster_id == store.cluster_id
             && (self.store == store || is_recent)
@@ -84,7 +92,7 @@ pub(super) async fn list_managed<K: Managed>(
 /// What users and roles depend on in a cluster, without its store.
 pub(super) fn cluster_of(observed: &Observed) -> Cluster {
     let pki = &observed.pki;
-    let signer = pki.clients.as_ref().and_then(|clients| {
+    let signer = pki.client_secret.as_ref().and_then(|clients| {
         let authority = pki.client.as_ref()?;
         let signed_by = &clients.certificate.as_ref()?.issuer;
         let mut issuers = authority.next.iter().chain(&authority.current);
@@ -97,27 +105,27 @@ pub(super) fn cluster_of(observed: &Observed) -> Cluster {
     Cluster {
         names: observed.names.clone(),
         spec: observed.spec.clone(),
-        operator: observed.connection_settings().user(),
+        operator: ConnectionSettings::for_cluster(observed).user(),
         signer,
         access: observed.status.access.clone(),
         created_from_backup_at: observed
             .status
             .created_from_backup_at
             .as_ref()
-            .map(|at| at.0),
+            .map(|time| time.0),
         store: Err(unavailable("it has no quorum")),
     }
 }
 
-fn unavailable(why: &str) -> ConditionReason {
-    let message = format!("the cluster is not available: {why}");
+fn unavailable(cause: &str) -> ConditionReason {
+    let message = format!("the cluster is not available: {cause}");
     ConditionReason::new("ClusterUnavailable", message)
 }
 
 fn parse_password(
     secret: Option<&Secret>,
     SecretKeyRef { name, key }: &SecretKeyRef,
-) -> Result<PasswordSeen, ConditionReason> {
+) -> Result<ObservedPassword, ConditionReason> {
     let entry = secret.and_then(|secret| Some((secret, secret.data.as_ref()?.get(key)?)));
     let Some((secret, bytes)) = entry else {
         let message =
@@ -132,11 +140,11 @@ fn parse_password(
             "ends with a line break, as after echo without -n"
         }
         Ok(password) => {
-            let Target {
+            let ObjectVersion {
                 uid,
                 resource_version,
-            } = Target::of(&secret.metadata);
-            return Ok(PasswordSeen {
+            } = ObjectVersion::of(&secret.metadata);
+            return Ok(ObservedPassword {
                 password: Password(password),
                 version: format!("{uid}/{resource_version}/{key}"),
                 check: None,
@@ -147,15 +155,15 @@ fn parse_password(
     Err(ConditionReason::new("InvalidPassword", message))
 }
 
-fn parse_certificate(secret: &Secret) -> SecretSeen {
+fn parse_certificate(secret: &Secret) -> ObservedSecret {
     let data = secret.data.clone().unwrap_or_default();
     let certificates = Certificate::read(&text(&data, "tls.crt"));
     let certificate = certificates.into_iter().next();
     let owners = secret.owner_references().iter();
-    SecretSeen {
-        target: Target::of(&secret.metadata),
+    ObservedSecret {
+        preconditions: ObjectVersion::of(&secret.metadata),
         owners: owners.map(|owner| owner.uid.clone()).collect(),
-        certificate: certificate.filter(|own| is_key_of(own, &text(&data, "tls.key"))),
+        certificate: certificate.filter(|certificate| certificate.has_key(&text(&data, "tls.key"))),
         trusted: text(&data, "ca.crt"),
     }
 }
@@ -163,29 +171,35 @@ fn parse_certificate(secret: &Secret) -> SecretSeen {
 /// Reads the Secrets that EtcdUsers name.
 pub(super) async fn read_secrets(
     client: &Client,
-    seen: &mut Seen,
+    access_state: &mut ObservedAccess,
     memory: &mut Memory,
 ) -> Result<(), Error> {
     memory.secrets.clear();
-    let Some(cluster) = &seen.cluster else {
+    let Some(cluster) = &access_state.cluster else {
         return Ok(());
     };
     let api: Api<Secret> = Api::namespaced(client.clone(), &cluster.names.namespace);
-    for user in seen.users.iter().filter(|user| !user.is_deleting()) {
+    for user in access_state.users.iter().filter(|user| !user.is_deleting()) {
         if let Some(password) = &user.spec.password {
             let name = &password.secret_ref.name;
             let secret = read("read the Secret of a password", api.get_opt(name)).await?;
             let password = parse_password(secret.as_ref(), &password.secret_ref);
-            seen.passwords.insert(user.name_any(), password);
+            access_state.passwords.insert(user.name_any(), password);
             memory.secrets.insert(name.clone());
         }
-        let desired = user.spec.certificate.iter().map(|own| &own.secret_name);
-        let recorded = user.status.iter().map(|own| &own.certificate_secret);
+
+        let desired = user
+            .spec
+            .certificate
+            .iter()
+            .map(|certificate| &certificate.secret_name);
+        let recorded = user.status.iter().map(|status| &status.certificate_secret);
         let names: BTreeSet<&String> = desired.chain(recorded).flatten().collect();
         for name in names {
-            let secret = read("read the Secret of a certificate", api.get_opt(name)).await?;
-            let secret = secret.map(|secret| (name.clone(), parse_certificate(&secret)));
-            seen.secrets.extend(secret);
+            let secret = read("read the Secret of a certificate", api.get_opt(name))
+                .await?
+                .map(|secret| (name.clone(), parse_certificate(&secret)));
+            access_state.secrets.extend(secret);
             let followed = [name.clone(), cluster.names.client_secret()];
             memory.secrets.extend(followed);
         }
@@ -205,7 +219,7 @@ fn names_of<K: Managed>(objects: &[K], cluster: &Cluster) -> BTreeSet<String> {
 async fn read_from<S: Session>(
     session: &S,
     cluster_id: &str,
-    (seen, cluster): (&mut Seen, &Cluster),
+    (access_state, cluster): (&mut ObservedAccess, &Cluster),
     memory: &mut Memory,
 ) -> Result<Store, String> {
     let version = with_timeout(session.version()).await?;
@@ -222,13 +236,20 @@ async fn read_from<S: Session>(
     if store.names.is_none() && cluster.access.is_some() {
         store.names = Some(with_timeout(session.names()).await?);
     }
-    let mut users = names_of(&seen.users, cluster);
+
+    let mut users = names_of(&access_state.users, cluster);
     users.insert(cluster.operator.clone());
     users.remove("");
-    let mut roles = names_of(&seen.roles, cluster);
-    roles.extend(seen.users.iter().flat_map(|user| user.spec.roles.clone()));
+    let mut roles = names_of(&access_state.roles, cluster);
+    roles.extend(
+        access_state
+            .users
+            .iter()
+            .flat_map(|user| user.spec.roles.clone()),
+    );
     store.users.retain(|name, _| users.contains(name));
     store.roles.retain(|name, _| roles.contains(name));
+
     for name in users {
         if let Entry::Vacant(unknown) = store.users.entry(name) {
             let found = with_timeout(session.user(unknown.key())).await?;
@@ -241,28 +262,34 @@ async fn read_from<S: Session>(
             unknown.insert(found);
         }
     }
+
     // Only a user that an object manages is tried with its password.
-    let managed = |user: &EtcdUser| {
+    let managed_name = |user: &EtcdUser| {
         let name = user.desired_name(cluster).ok()?;
         let exists = user.recorded_name() == Some(&name) && store.user(&name).is_some();
         (exists && version.enabled).then_some(name)
     };
+
     // A result is dropped once its user is gone or logs in otherwise: the same password may come back later.
-    let with_password = seen
+    let with_password: BTreeSet<String> = access_state
         .users
         .iter()
-        .filter(|user| user.spec.password.is_some());
-    let with_password: BTreeSet<String> = with_password.filter_map(managed).collect();
+        .filter(|user| user.spec.password.is_some())
+        .filter_map(managed_name)
+        .collect();
     memory
         .passwords
         .retain(|name, _| with_password.contains(name));
-    for user in &seen.users {
-        let password = seen.passwords.get_mut(&user.name_any());
-        let (Some(name), Some(Ok(password))) = (managed(user), password) else {
+
+    for user in &access_state.users {
+        let password = access_state.passwords.get_mut(&user.name_any());
+        let (Some(name), Some(Ok(password))) = (managed_name(user), password) else {
             continue;
         };
         let known = memory.passwords.get(&name);
-        if known.is_some_and(|known| known.holds(&password.version, version, seen.now)) {
+        if known
+            .is_some_and(|known| known.is_valid_for(&password.version, version, access_state.now))
+        {
             password.check = Some(PasswordCheck::Matches);
             continue;
         }
@@ -273,7 +300,7 @@ async fn read_from<S: Session>(
             let checked = CheckedPassword {
                 secret: password.version.clone(),
                 store: version,
-                at: seen.now,
+                checked_at: access_state.now,
             };
             memory.passwords.insert(name, checked);
         }
@@ -285,7 +312,7 @@ async fn read_from<S: Session>(
 pub(super) async fn read_store<C: Connect>(
     connector: &C,
     observed: &Observed,
-    (seen, cluster): (&mut Seen, &Cluster),
+    (access_state, cluster): (&mut ObservedAccess, &Cluster),
     memory: &mut Memory,
 ) -> Result<(Store, C::Session), ConditionReason> {
     if observed.spec.paused {
@@ -298,38 +325,41 @@ pub(super) async fn read_store<C: Connect>(
     let Some(cluster_id) = &observed.status.cluster_id else {
         return Err(unavailable("it is not created yet"));
     };
-    let mut failed = "it has no quorum, or refuses the operator. See its conditions".to_owned();
-    let settings = observed.connection_settings();
+    let mut last_error = "it has no quorum, or refuses the operator. See its conditions".to_owned();
+    let settings = ConnectionSettings::for_cluster(observed);
     let mut addresses = observed.voter_addresses(None);
-    addresses.retain(|_| observed.list.is_some());
+    addresses.retain(|_| observed.member_list.is_some());
     for address in addresses {
         let read = async {
             let session = with_timeout(connector.connect(&settings, &address)).await?;
-            let store = read_from(&session, cluster_id, (seen, cluster), memory).await?;
+            let store = read_from(&session, cluster_id, (access_state, cluster), memory).await?;
             Ok::<_, String>((store, session))
         };
         match read.await {
             Ok(read) => return Ok(read),
-            Err(error) => failed = format!("its users cannot be read: {error}"),
+            Err(error) => last_error = format!("its users cannot be read: {error}"),
         }
     }
-    Err(unavailable(&failed))
+    Err(unavailable(&last_error))
 }
 
 /// Reads the issuer of ServiceAccount tokens. The keys are read from the API server itself: the URL that it advertises
 /// for them may be a public one.
 async fn read_kubernetes_issuer(client: &Client) -> Result<KubernetesIssuer, String> {
     let get = async |path: &'static str| {
-        let request = Request::get(path).body(Vec::new());
-        let request = request.map_err(|error| error.to_string())?;
+        let request = Request::get(path)
+            .body(Vec::new())
+            .map_err(|error| error.to_string())?;
         let action = format!("get {path}");
         let text = read(&action, client.request_text(request)).await;
         text.map_err(|error| error.to_string())
     };
     let discovery = get("/.well-known/openid-configuration").await?;
     let discovery: Value = serde_json::from_str(&discovery).unwrap_or_default();
-    let url = discovery["issuer"].as_str().filter(|url| !url.is_empty());
-    let url = url.ok_or("its discovery document names no issuer")?;
+    let url = discovery["issuer"]
+        .as_str()
+        .filter(|url| !url.is_empty())
+        .ok_or("its discovery document names no issuer")?;
     let keys = get("/openid/v1/jwks").await?;
     if keys.len() > MAX_KEYS_BYTES {
         return Err(format!("the key set has more than {MAX_KEYS_BYTES} bytes"));
@@ -340,11 +370,11 @@ async fn read_kubernetes_issuer(client: &Client) -> Result<KubernetesIssuer, Str
     })
 }
 
-fn pod_seen(pod: &Pod) -> PodSeen {
+fn parse_pod(pod: &Pod) -> ObservedPod {
     let spec = pod.spec.clone().unwrap_or_default();
     let mut volumes = spec.volumes.iter().flatten();
-    let arguments = spec.containers.iter().flat_map(|own| &own.args);
-    PodSeen {
+    let arguments = spec.containers.iter().flat_map(|container| &container.args);
+    ObservedPod {
         name: pod.name_any(),
         uid: pod.uid().unwrap_or_default(),
         mounts: volumes.any(|volume| volume.name == ACCESS_VOLUME),
@@ -357,36 +387,39 @@ fn pod_seen(pod: &Pod) -> PodSeen {
 pub(super) async fn read_settings(
     client: &Client,
     observed: &Observed,
-) -> Result<SettingsSeen, Error> {
+) -> Result<ObservedSettings, Error> {
     let names = &observed.names;
     let api: Api<ConfigMap> = Api::namespaced(client.clone(), &names.namespace);
     let name = names.access_config_map();
-    let map = read(
+
+    let config_map = read(
         "read the ConfigMap of issuers and limits",
         api.get_opt(&name),
     )
-    .await?;
-    let map = map.map(|map| MapSeen {
-        target: Target::of(&map.metadata),
-        is_own: is_labelled(&map.metadata, names),
-        files: map.data.unwrap_or_default(),
+    .await?
+    .map(|config_map| ObservedConfigMap {
+        preconditions: ObjectVersion::of(&config_map.metadata),
+        is_own: is_labelled(&config_map.metadata, names),
+        files: config_map.data.unwrap_or_default(),
     });
+
     let mut pods = list::<Pod>(client, names, "pods").await?;
     pods.retain(|pod| {
         let is_member = names.parse_member_name(&pod.name_any()).is_some();
         is_member && is_labelled(&pod.metadata, names)
     });
+
     let auth = observed.spec.auth.as_ref();
     let kubernetes = match auth.and_then(|auth| auth.service_accounts.as_ref()) {
         Some(_) => Some(read_kubernetes_issuer(client).await),
         None => None,
     };
     let mut sets = observed.members.values().flat_map(|member| &member.set);
-    Ok(SettingsSeen {
-        map,
+    Ok(ObservedSettings {
+        map: config_map,
         kubernetes,
-        pods: pods.iter().map(pod_seen).collect(),
-        are_sets_updated: sets.all(|set| set.made.spec == observed.template.spec),
+        pods: pods.iter().map(parse_pod).collect(),
+        are_sets_updated: sets.all(|set| set.template.spec_hash == observed.template.spec),
     })
 }
 
@@ -409,7 +442,7 @@ mod tests {
             };
             parse_password(Some(&secret), &reference)
         };
-        for (key, bytes, words) in [
+        for (key, bytes, expected) in [
             ("other", &b"sesame"[..], "no Secret own with the key"),
             ("password", b"", "is empty"),
             ("password", b"sesame\n", "line break"),
@@ -417,7 +450,7 @@ mod tests {
             ("password", &b"sesame".repeat(13), "72 bytes"),
         ] {
             let message = parse(key, bytes).unwrap_err().message;
-            assert!(message.contains(words), "{message}");
+            assert!(message.contains(expected), "{message}");
             assert!(!message.contains("sesame"), "{message}");
         }
         let longest = parse("password", &b"sesame".repeat(12)).unwrap();

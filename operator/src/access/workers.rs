@@ -12,7 +12,7 @@ use std::{
 };
 
 use crds::{
-    EtcdCluster, EtcdClusterSpec, EtcdClusterStatus, EtcdRole, EtcdUser,
+    EtcdCluster, EtcdRole, EtcdUser,
     status::condition::{ACCESS_READY, AVAILABLE, MEMBERS_UPDATED},
 };
 use futures::{
@@ -26,8 +26,13 @@ use kube::{
     core::{DeserializeGuard, PartialObjectMeta},
     runtime::{
         WatchStreamExt,
-        watcher::{self, Event, watcher},
+        watcher::{self, Event},
     },
+};
+use planner::{
+    access::{has_settings, plan::Managed},
+    desired::hash,
+    time::backoff,
 };
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -38,13 +43,12 @@ use tokio::{
 use tracing::{Instrument, error_span, warn};
 
 use crate::{
-    Error, backoff,
-    desired::hash,
+    Error,
     etcd::Etcd,
     reconcile::{Context, PassOutcome, REST, add_jitter},
 };
 
-use super::{observe::Memory, plan::Managed, run_pass, store::Connect};
+use super::{observe::Memory, run_pass, session::Connect};
 
 /// Maximum number of passes in a row, so that other clusters get their turn.
 const MAX_PASSES: usize = 20;
@@ -65,11 +69,6 @@ struct Trigger {
     starts: bool,
 }
 
-/// Whether a cluster has settings to apply, or left-overs of earlier ones.
-pub(super) fn has_settings(spec: &EtcdClusterSpec, status: &EtcdClusterStatus) -> bool {
-    spec.auth.is_some() || spec.needs_access_files() || status.condition(ACCESS_READY).is_some()
-}
-
 /// Watches a kind. `describe` returns the trigger of an object and the fields that matter. A change of other fields,
 /// such as a status that a worker wrote, triggers nothing.
 fn triggers<K>(
@@ -79,24 +78,24 @@ fn triggers<K>(
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
 {
-    let mut known: HashMap<String, String> = HashMap::new();
+    let mut hashes: HashMap<String, String> = HashMap::new();
     let events = watcher(api, watcher::Config::default()).default_backoff();
     let triggers = events.filter_map(move |event| {
         ready(match event {
             Ok(Event::Apply(object) | Event::InitApply(object)) => {
                 describe(&object).and_then(|(trigger, fields)| {
                     let is_deleting = object.meta().deletion_timestamp.is_some();
-                    let now = hash(&json!([object.meta().generation, is_deleting, fields]));
-                    let before = known.insert(object.uid()?, now.clone());
-                    (before != Some(now)).then_some(trigger)
+                    let current = hash(&json!([object.meta().generation, is_deleting, fields]));
+                    let before = hashes.insert(object.uid()?, current.clone());
+                    (before != Some(current)).then_some(trigger)
                 })
             }
             Ok(Event::Delete(object)) => {
-                known.remove(&object.uid().unwrap_or_default());
+                hashes.remove(&object.uid().unwrap_or_default());
                 describe(&object).map(|(trigger, _)| trigger)
             }
             Ok(Event::Init) => {
-                known.clear();
+                hashes.clear();
                 None
             }
             Ok(Event::InitDone) => None,
@@ -122,7 +121,7 @@ fn describe_cluster(cluster: &DeserializeGuard<EtcdCluster>) -> Option<(Trigger,
         starts: has_settings(&cluster.spec, &status) || status.access.is_some(),
     };
     let conditions = [AVAILABLE, MEMBERS_UPDATED, ACCESS_READY].map(|name| status.condition(name));
-    let conditions = conditions.map(|found| found.map(|found| &found.status));
+    let conditions = conditions.map(|condition| condition.map(|condition| &condition.status));
     let fields = json!([
         status.cluster_id,
         status.ready_replicas,
@@ -171,43 +170,48 @@ async fn run_passes<E: Etcd + Connect>(
 }
 
 /// Reconciles one cluster until it has no users, roles and settings, or the operator shuts down.
-async fn work<E: Etcd + Connect>(
+async fn run_worker<E: Etcd + Connect>(
     context: &Context<E>,
-    turns: &Semaphore,
+    permits: &Semaphore,
     key: &Key,
     woken: &mut watch::Receiver<()>,
 ) {
-    let (mut memory, mut secrets, mut setbacks) = (Memory::default(), None, 0);
+    let mut memory = Memory::default();
+    let mut secrets = None;
+    let mut failures = 0;
     loop {
         sleep(DEBOUNCE).await;
-        let turn = turns.acquire().await;
+        let permit = permits.acquire().await;
         woken.mark_unchanged();
-        let passed = run_passes(context, key, &mut memory).await;
-        drop(turn);
-        let retry = backoff(FIRST_BACKOFF, setbacks, REST);
+        let result = run_passes(context, key, &mut memory).await;
+        drop(permit);
+
+        let retry = backoff(FIRST_BACKOFF, failures, REST);
         let pause;
-        (pause, setbacks) = match passed {
+        (pause, failures) = match result {
             Ok(PassOutcome::Gone) => return,
             Ok(PassOutcome::Resting) => (REST, 0),
             Ok(PassOutcome::Waiting) => (POLL_INTERVAL, 0),
             Ok(PassOutcome::Again) => {
                 // Something reverts the changes, such as an admission webhook. Its writes must not wake this worker.
-                let _ = timeout(retry, context.ending.cancelled()).await;
-                (Duration::ZERO, setbacks.saturating_add(1))
+                let _ = timeout(retry, context.shutdown.cancelled()).await;
+                (Duration::ZERO, failures.saturating_add(1))
             }
             Err(error) => {
                 warn!(%error, "failed to reconcile users and roles; retrying");
-                (retry, setbacks.saturating_add(1))
+                (retry, failures.saturating_add(1))
             }
         };
+
         if memory.secrets.is_empty() {
             secrets = None;
         } else if secrets.is_none() {
             secrets = Some(changed_secrets(&context.client, &key.0).boxed());
         }
+
         tokio::select! {
             biased;
-            () = context.ending.cancelled() => return,
+            () = context.shutdown.cancelled() => return,
             _ = woken.changed() => {}
             () = wait_for_secret(&mut secrets, &memory.secrets) => {}
             () = sleep(add_jitter(pause)) => {}
@@ -224,27 +228,30 @@ pub async fn run<E: Etcd + Connect>(
     users: Api<EtcdUser>,
     roles: Api<EtcdRole>,
 ) {
-    let (context, turns) = (&*context, &Semaphore::new(concurrency.into()));
+    let context = &*context;
+    let permits = &Semaphore::new(concurrency.into());
     let mut triggers = pin!(stream::select_all([
         triggers(clusters, describe_cluster),
         triggers(users, describe_managed),
         triggers(roles, describe_managed),
     ]));
+
     let start = |key: Key, mut woken: watch::Receiver<()>| {
         let span = error_span!("access", namespace = key.0, cluster = key.1);
         Box::pin(async move {
-            work(context, turns, &key, &mut woken)
+            run_worker(context, permits, &key, &mut woken)
                 .instrument(span)
                 .await;
             (key, woken)
         })
     };
+
     let mut wakers: HashMap<Key, watch::Sender<()>> = HashMap::new();
     let mut workers = FuturesUnordered::new();
     loop {
         tokio::select! {
             biased;
-            () = context.ending.cancelled() => break,
+            () = context.shutdown.cancelled() => break,
             Some((key, woken)) = workers.next() => {
                 let woken: watch::Receiver<()> = woken;
                 // An object may have appeared since the worker last looked.
@@ -265,5 +272,6 @@ pub async fn run<E: Etcd + Connect>(
             }
         }
     }
+
     while workers.next().await.is_some() {}
 }

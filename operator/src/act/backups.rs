@@ -1,112 +1,70 @@
 //! Executes the steps of backups and restores, with one call each.
 
-use crds::{EtcdBackup, EtcdCluster};
+use crds::{EtcdBackup, EtcdCluster, backup::Backup};
 use k8s_openapi::api::{
     apps::v1::Deployment,
     core::v1::{PersistentVolumeClaim, Pod},
     networking::v1::NetworkPolicy,
 };
 use kube::ResourceExt;
-use serde_json::json;
-
-use super::Step;
-use crate::{
-    Error,
-    act::{Executor, Outcome, with_preconditions, write_status},
+use planner::{
+    backup::Step,
     desired::Desired,
-    etcd::Etcd,
-    names::{CLUSTER_ID, COVER, FINAL_BACKUP, RESTORE},
-    observe::{Observed, Target},
+    metadata::ObjectVersion,
+    names::{CLUSTER_ID, FINAL_BACKUP, RESTORE, TLS_MODE_ANNOTATION},
+    observed::{Observed, backups::Progress},
+};
+use serde_json::{Value, json};
+
+use crate::{Error, etcd::Etcd};
+
+use super::{
+    Executor, Outcome,
+    api::{with_preconditions, write_status},
 };
 
 impl<E: Etcd> Executor<'_, E> {
-    pub(crate) async fn back_up(
+    pub(super) async fn execute_backup_step(
         &self,
-        seen: &Observed,
+        observed: &Observed,
         desired: &Desired<'_>,
         step: &Step,
     ) -> Result<Outcome, Error> {
-        let (backups, name) = (&seen.backups, seen.names.archiver());
         // Steps that read `spec.backup` are planned only when it is set.
-        let spec = seen.spec.backup.clone().unwrap_or_default();
+        let spec = observed.spec.backup.clone().unwrap_or_default();
         let volume = spec.volume.clone().unwrap_or_default();
+        let archiver = observed.names.archiver();
+
         match step {
             Step::CreateArchiveVolume => {
-                self.create(
-                    "PersistentVolumeClaim",
-                    seen,
-                    desired.archive_volume(&volume)?,
-                )
-                .await
+                self.create(observed, desired.archive_volume(&volume)?)
+                    .await
             }
             Step::ExpandArchiveVolume(target) => {
-                let change =
-                    json!({ "spec": { "resources": { "requests": { "storage": volume.size } } } });
-                self.merge::<PersistentVolumeClaim>(
-                    "expand the PVC of the archive",
-                    seen,
-                    &name,
-                    with_preconditions(target, change),
-                )
-                .await
-            }
-            Step::WritePolicy if backups.policy.is_none() => {
-                self.create("NetworkPolicy", seen, desired.backup_policy()?)
+                let spec = json!({ "resources": { "requests": { "storage": volume.size } } });
+                let change = with_preconditions(target, json!({ "spec": spec }));
+                let action = "expand the PVC of the archive";
+                self.merge::<PersistentVolumeClaim>(action, observed, &archiver, change)
                     .await
             }
-            Step::WritePolicy => {
-                self.apply("NetworkPolicy", seen, desired.backup_policy()?)
-                    .await
+            Step::WritePolicy if observed.backups.policy.is_none() => {
+                self.create(observed, desired.backup_policy()?).await
             }
+            Step::WritePolicy => self.apply(observed, desired.backup_policy()?).await,
             Step::DeletePolicy(target) => {
-                self.delete::<NetworkPolicy>("NetworkPolicy", seen, &name, target)
+                self.delete::<NetworkPolicy>(observed, &archiver, target)
                     .await
             }
-            Step::WriteArchiver => {
-                let mut archiver =
-                    desired.archiver_deployment(&spec, &backups.secrets, seen.spec.hibernated)?;
-                let Some((target, _)) = &backups.archiver else {
-                    return self.create("Deployment", seen, archiver).await;
-                };
-                archiver.metadata.uid = Some(target.uid.clone());
-                archiver.metadata.resource_version = Some(target.resource_version.clone());
-                self.replace("update the archiver", seen, &archiver).await
-            }
+            Step::WriteArchiver => self.write_archiver(observed, desired, &spec).await,
             Step::DeleteArchiver(target) => {
-                self.delete::<Deployment>("Deployment", seen, &name, target)
-                    .await
+                self.delete::<Deployment>(observed, &archiver, target).await
             }
-            Step::SetFinalizer(is_set) => {
-                let others = backups
-                    .finalizers
-                    .iter()
-                    .map(String::as_str)
-                    .filter(|name| *name != FINAL_BACKUP);
-                let finalizers: Vec<&str> = others.chain(is_set.then_some(FINAL_BACKUP)).collect();
-                let cluster = Target {
-                    uid: seen.names.uid.clone(),
-                    resource_version: seen.resource_version.clone(),
-                };
-                let change = with_preconditions(
-                    &cluster,
-                    json!({ "metadata": { "finalizers": finalizers } }),
-                );
-                self.merge::<EtcdCluster>(
-                    "set the finalizers of the cluster",
-                    seen,
-                    &seen.names.cluster,
-                    change,
-                )
-                .await
-            }
+            Step::SetFinalizer(is_set) => self.set_finalizer(observed, *is_set).await,
             Step::CheckArchive(pod) => {
-                self.create("Pod", seen, desired.archive_check_pod(pod, &spec)?)
+                self.create(observed, desired.archive_check_pod(pod, &spec)?)
                     .await
             }
-            Step::StartBackup(pod) => {
-                self.create("Pod", seen, desired.backup_pod(pod, &spec)?)
-                    .await
-            }
+            Step::StartBackup(pod) => self.create(observed, desired.backup_pod(pod, &spec)?).await,
             Step::StartRestore {
                 member,
                 from,
@@ -114,23 +72,22 @@ impl<E: Etcd> Executor<'_, E> {
                 keep_users,
             } => {
                 let mut pod = desired.restore_pod(*member, from, to, *keep_users)?;
-                if let Some(pod) = pod.spec.as_mut().filter(|_| seen.has_wal_volume(*member)) {
+                if let Some(pod) = pod
+                    .spec
+                    .as_mut()
+                    .filter(|_| observed.has_wal_volume(*member))
+                {
                     desired.mount_wal(*member, pod);
                 }
-                self.create("Pod", seen, pod).await
+                self.create(observed, pod).await
             }
-            Step::DeleteTask(pod, target) => self.delete::<Pod>("Pod", seen, pod, target).await,
+            Step::DeleteTask(pod, target) => self.delete::<Pod>(observed, pod, target).await,
             Step::CreateRequest(name, base) => {
-                self.create(
-                    "EtcdBackup",
-                    seen,
-                    desired.backup_request(name, base.as_deref())?,
-                )
-                .await
+                self.create(observed, desired.backup_request(name, base.as_deref())?)
+                    .await
             }
             Step::DeleteRequest(name, target) => {
-                self.delete::<EtcdBackup>("EtcdBackup", seen, name, target)
-                    .await
+                self.delete::<EtcdBackup>(observed, name, target).await
             }
             Step::ReportBackup(backup) => write_status(self.client, self.fence, &**backup).await,
             Step::ReportRestore(restore) => write_status(self.client, self.fence, &**restore).await,
@@ -139,31 +96,68 @@ impl<E: Etcd> Executor<'_, E> {
                 claim
                     .annotations_mut()
                     .insert(RESTORE.to_owned(), json!(progress).to_string());
-                self.create("PersistentVolumeClaim", seen, claim).await
+                self.create(observed, claim).await
             }
             Step::AdvanceRestore(member, target, progress) => {
-                let notes = match progress {
-                    Some(progress) => json!({ RESTORE: json!(progress).to_string() }),
-                    // One write, so that the PVC always identifies the cluster of its data.
-                    None => json!({
-                        RESTORE: null,
-                        CLUSTER_ID: backups.next_cluster_id(),
-                        COVER: seen.names.tls_mode().name(),
-                    }),
-                };
-                let change =
-                    with_preconditions(target, json!({ "metadata": { "annotations": notes } }));
-                self.patch_pvc("record the progress of the restore", seen, *member, change)
+                let annotations = progress_annotations(observed, progress.as_ref());
+                let action = "record the progress of the restore";
+                self.annotate_pvc(action, observed, *member, target, annotations)
                     .await
             }
             Step::ForgetClusterId(member, target) => {
-                let change = with_preconditions(
-                    target,
-                    json!({ "metadata": { "annotations": { CLUSTER_ID: null } } }),
-                );
-                self.patch_pvc("annotate the PVC of an old member", seen, *member, change)
+                let annotations = json!({ CLUSTER_ID: null });
+                let action = "annotate the PVC of an old member";
+                self.annotate_pvc(action, observed, *member, target, annotations)
                     .await
             }
         }
+    }
+
+    async fn write_archiver(
+        &self,
+        observed: &Observed,
+        desired: &Desired<'_>,
+        spec: &Backup,
+    ) -> Result<Outcome, Error> {
+        let backups = &observed.backups;
+        let mut archiver =
+            desired.archiver_deployment(spec, &backups.secrets, observed.spec.hibernated)?;
+        let Some((target, _)) = &backups.archiver else {
+            return self.create(observed, archiver).await;
+        };
+        archiver.metadata.uid = Some(target.uid.clone());
+        archiver.metadata.resource_version = Some(target.resource_version.clone());
+        self.replace("update the archiver", observed, &archiver)
+            .await
+    }
+
+    /// Adds or removes the cluster's finalizer for the final backup.
+    async fn set_finalizer(&self, observed: &Observed, is_set: bool) -> Result<Outcome, Error> {
+        let mut finalizers = observed.backups.finalizers.clone();
+        finalizers.retain(|name| name != FINAL_BACKUP);
+        finalizers.extend(is_set.then(|| FINAL_BACKUP.to_owned()));
+
+        let cluster = ObjectVersion {
+            uid: observed.names.uid.clone(),
+            resource_version: observed.resource_version.clone(),
+        };
+        let change = json!({ "metadata": { "finalizers": finalizers } });
+        let change = with_preconditions(&cluster, change);
+        let action = "set the finalizers of the cluster";
+        self.merge::<EtcdCluster>(action, observed, &observed.names.cluster, change)
+            .await
+    }
+}
+
+/// The annotations of the PVC that a restore fills. Without `progress` the restore is complete.
+fn progress_annotations(observed: &Observed, progress: Option<&Progress>) -> Value {
+    match progress {
+        Some(progress) => json!({ RESTORE: json!(progress).to_string() }),
+        // One write, so that the PVC always identifies the cluster of its data.
+        None => json!({
+            RESTORE: null,
+            CLUSTER_ID: observed.backups.next_cluster_id(),
+            TLS_MODE_ANNOTATION: observed.names.tls_mode().name(),
+        }),
     }
 }

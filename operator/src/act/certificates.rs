@@ -2,29 +2,29 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use mtls::{
+    connect::ROOT,
+    issue::{CertificateRequest, IssueError, IssueFn, Use},
+};
+use planner::{
+    desired::{
+        Desired,
+        certificates::{Files, bundle_annotations, bundle_files, digest, secret_data},
+    },
+    metadata::ObjectVersion,
+    names::{CERTIFICATES, CERTIFICATES_LOADED, DESIRED_HASH, ROTATE_CA, SINCE, Side},
+    observed::Observed,
+    pki::{Authority, Certificate, Issuer, Key, Pair, step::Step, subject_alt_names},
+};
 use serde_json::{Map, Value, json};
 
-use crate::{
-    Error,
-    act::{Executor, Outcome, with_preconditions},
-    desired::Desired,
-    etcd::Etcd,
-    names::{CERTIFICATES, CERTIFICATES_SHOWN, ROTATE_CA, SINCE, WANTED},
-    observe::{Observed, Target},
-};
+use crate::{Error, etcd::Etcd};
 
-use super::{
-    Authority, Certificate, Issuer, Key, Side, Step,
-    connect::ROOT,
-    external::Pair,
-    issue::{CertificateRequest, IssueFn, Use},
-    objects::{Files, bundle_annotations, bundle_files, digest, secret_data},
-    subject_alt_names,
-};
+use super::{Executor, Outcome, api::with_preconditions};
 
 /// Kubernetes' type of a Secret with a certificate and its key.
-const PAIR: &str = "kubernetes.io/tls";
+const TLS_SECRET_TYPE: &str = "kubernetes.io/tls";
 /// Common name of the client certificate for applications. With authentication enabled it is their user name.
 const CLIENT: &str = "client";
 /// All files that a CA's Secret may hold.
@@ -40,187 +40,210 @@ fn file(name: &str, text: impl Into<String>) -> (String, String) {
 
 /// A merge patch for a Secret's data. It writes `files`, and deletes the other entries in `all`.
 fn secret_patch(files: &Files, all: &[&str]) -> Value {
-    let gone = all.iter().map(|name| ((*name).to_owned(), Value::Null));
-    let mut fields: Map<String, Value> = gone.collect();
-    let there = secret_data(files).into_iter();
-    fields.extend(there.map(|(name, bytes)| (name, json!(bytes))));
+    let deleted = all.iter().map(|name| ((*name).to_owned(), Value::Null));
+    let mut fields: Map<String, Value> = deleted.collect();
+    let written = secret_data(files).into_iter();
+    fields.extend(written.map(|(name, bytes)| (name, json!(bytes))));
     Value::Object(fields)
 }
 
 fn missing_key_error(side: Side) -> Error {
-    Error::Certificate(format!("the key of the {} CA is missing", side.name()))
+    IssueError(format!("the key of the {} CA is missing", side.name())).into()
 }
 
-fn authority(seen: &Observed, side: Side) -> Result<&Authority, Error> {
-    seen.pki
+fn authority(observed: &Observed, side: Side) -> Result<&Authority, Error> {
+    observed
+        .pki
         .authority(side)
         .ok_or_else(|| missing_key_error(side))
 }
 
-fn issuer(seen: &Observed, side: Side) -> Result<&Issuer, Error> {
-    let current = authority(seen, side)?.current.as_ref();
-    current.ok_or_else(|| missing_key_error(side))
+fn issuer(observed: &Observed, side: Side) -> Result<&Issuer, Error> {
+    authority(observed, side)?
+        .current
+        .as_ref()
+        .ok_or_else(|| missing_key_error(side))
 }
 
 impl<E: Etcd> Executor<'_, E> {
     /// Executes one step.
     pub(crate) async fn execute_certificate_step(
         &self,
-        seen: &Observed,
+        observed: &Observed,
         desired: &Desired<'_>,
         step: &Step,
     ) -> Result<Outcome, Error> {
         match step {
-            Step::Found {
+            Step::CreateCa {
                 side,
                 replaces,
-                believed,
+                trusted_cas,
                 first,
             } => {
-                let minted = (self.mint)(CertificateRequest::Authority(*side), seen.now)?;
+                let issued =
+                    (self.issue_certificate)(CertificateRequest::Authority(*side), observed.now)?;
                 let name = if *first { "tls" } else { "next" };
                 let mut files = Files::from([
-                    (format!("{name}.crt"), minted.certificate),
-                    (format!("{name}.key"), minted.key),
+                    (format!("{name}.crt"), issued.certificate),
+                    (format!("{name}.key"), issued.key),
                 ]);
-                if !believed.is_empty() {
-                    files.extend([file("old.crt", join_pem(believed))]);
+                if !trusted_cas.is_empty() {
+                    files.extend([file("old.crt", join_pem(trusted_cas))]);
                 }
-                self.create_authority(seen, desired, *side, replaces.as_ref(), &files)
+                self.create_authority(observed, desired, *side, replaces.as_ref(), &files)
                     .await
             }
-            Step::Prepare { side, authority } => {
-                let minted = (self.mint)(CertificateRequest::Authority(*side), seen.now)?;
+            Step::CreateNextCa { side, authority } => {
+                let issued =
+                    (self.issue_certificate)(CertificateRequest::Authority(*side), observed.now)?;
                 let files = Files::from([
-                    file("next.crt", minted.certificate),
-                    file("next.key", minted.key),
+                    file("next.crt", issued.certificate),
+                    file("next.key", issued.key),
                 ]);
-                let asked = seen.pki.asked.as_ref();
+                let request = observed.pki.rotation_request.as_ref();
                 self.rotate(
                     "create the next CA",
-                    seen,
+                    observed,
                     *side,
                     authority,
-                    (secret_patch(&files, &[]), asked),
+                    (secret_patch(&files, &[]), request),
                 )
                 .await
             }
-            Step::Switch { side, authority } => {
-                let files = files_after_switch(seen, *side)?;
+            Step::SwitchToNextCa { side, authority } => {
+                let files = files_after_switch(observed, *side)?;
                 let change = (secret_patch(&files, &AUTHORITY_FILES), None);
-                self.rotate("switch to the next CA", seen, *side, authority, change)
+                self.rotate("switch to the next CA", observed, *side, authority, change)
                     .await
             }
-            Step::Forget { side, authority } => {
+            Step::RemoveOldCas { side, authority } => {
                 let change = (json!({ "old.crt": null }), None);
-                self.rotate("remove the previous CA", seen, *side, authority, change)
+                self.rotate("remove the previous CA", observed, *side, authority, change)
                     .await
             }
-            Step::Certify { member, replaces } => {
-                let files = member_secret_files(self.mint, seen, *member)?;
+            Step::IssueMemberCertificates { member, replaces } => {
+                let files = member_secret_files(self.issue_certificate, observed, *member)?;
                 let Some(replaces) = replaces else {
                     let secret = desired.certificates(*member, &files)?;
-                    return self.create("Secret", seen, secret).await;
+                    return self.create(observed, secret).await;
                 };
-                let notes = json!({ "annotations": { WANTED: digest(&secret_data(&files)) } });
-                let change = json!({ "metadata": notes, "data": secret_data(&files) });
-                let name = seen.names.certificates(*member);
+                let annotations =
+                    json!({ "annotations": { DESIRED_HASH: digest(&secret_data(&files)) } });
+                let change = json!({ "metadata": annotations, "data": secret_data(&files) });
+                let name = observed.names.certificates(*member);
                 self.merge::<Secret>(
                     "renew certificates",
-                    seen,
+                    observed,
                     &name,
                     with_preconditions(replaces, change),
                 )
                 .await
             }
-            other => self.distribute_certificates(seen, desired, other).await,
+            other => self.distribute_certificates(observed, desired, other).await,
         }
     }
 
     /// Executes the steps that change neither a CA nor a member's certificates.
     async fn distribute_certificates(
         &self,
-        seen: &Observed,
+        observed: &Observed,
         desired: &Desired<'_>,
         step: &Step,
     ) -> Result<Outcome, Error> {
-        let names = &seen.names;
+        let names = &observed.names;
         match step {
-            Step::Publish { replaces, trust } => match replaces {
-                None => {
-                    self.create("ConfigMap", seen, desired.ca_config_map(trust)?)
-                        .await
-                }
+            Step::WriteCaBundles { replaces, trust } => match replaces {
+                None => self.create(observed, desired.ca_config_map(trust)?).await,
                 Some(target) => {
-                    let notes = json!({ "annotations": bundle_annotations(trust) });
-                    let change = json!({ "metadata": notes, "data": bundle_files(trust) });
+                    let annotations = json!({ "annotations": bundle_annotations(trust) });
+                    let change = json!({ "metadata": annotations, "data": bundle_files(trust) });
                     let change = with_preconditions(target, change);
                     let name = names.ca_config_map();
-                    self.merge::<ConfigMap>("write the CA bundle", seen, &name, change)
+                    self.merge::<ConfigMap>("write the CA bundle", observed, &name, change)
                         .await
                 }
             },
-            Step::Equip { replaces, by_next } => {
-                let files = for_clients(self.mint, seen, *by_next)?;
+            Step::WriteClientSecret { replaces, by_next } => {
+                let files = client_secret_files(self.issue_certificate, observed, *by_next)?;
                 let name = names.client_secret();
-                let known = seen.pki.clients.as_ref();
-                let known = known.filter(|known| {
-                    let own = known.certificate.as_ref();
-                    let is_same = own.is_some_and(|own| Some(&own.issuer) == next_name(seen));
-                    files.get("ca.crt") == Some(&known.trusted) && (is_same || !by_next)
+                let existing = observed.pki.client_secret.as_ref().filter(|existing| {
+                    let certificate = existing.certificate.as_ref();
+                    let is_by_next_ca = certificate.is_some_and(|certificate| {
+                        Some(&certificate.issuer) == next_name(observed)
+                    });
+                    files.get("ca.crt") == Some(&existing.trusted) && (is_by_next_ca || !by_next)
                 });
-                let since = known.and_then(|known| known.since).unwrap_or(seen.now);
-                let notes = BTreeMap::from([(SINCE, since.to_string())]);
+                let since = existing
+                    .and_then(|existing| existing.since)
+                    .unwrap_or(observed.now);
+                let annotations = BTreeMap::from([(SINCE, since.to_string())]);
                 match replaces {
                     None => {
-                        let secret = desired.secret(name, PAIR, &notes, &files)?;
-                        self.create("Secret", seen, secret).await
+                        let secret = desired.secret(name, TLS_SECRET_TYPE, &annotations, &files)?;
+                        self.create(observed, secret).await
                     }
                     Some(target) => {
-                        let notes = json!({ "annotations": notes });
-                        let change = json!({ "metadata": notes, "data": secret_data(&files) });
+                        let annotations = json!({ "annotations": annotations });
+                        let change =
+                            json!({ "metadata": annotations, "data": secret_data(&files) });
                         let change = with_preconditions(target, change);
                         let action = "update the client Secret";
-                        self.merge::<Secret>(action, seen, &name, change).await
+                        self.merge::<Secret>(action, observed, &name, change).await
                     }
                 }
             }
-            Step::Keep { replaces } => {
-                let given = seen.pki.given.get(&Side::Client);
-                let given = given.ok_or_else(|| missing_key_error(Side::Client))?;
+            Step::SaveOperatorCertificate { replaces } => {
+                let external = observed
+                    .pki
+                    .external
+                    .get(&Side::Client)
+                    .ok_or_else(|| missing_key_error(Side::Client))?;
                 self.write_pair(
-                    seen,
+                    observed,
                     desired,
-                    names.caller_secret(),
+                    names.operator_secret(),
                     replaces.as_ref(),
-                    &given.caller,
+                    &external.operator_client,
                 )
                 .await
             }
             Step::CertifyArchiver => {
-                let replaces = seen.pki.archiver.as_ref().map(|(target, _)| target);
+                let replaces = observed.pki.archiver.as_ref().map(|(target, _)| target);
                 self.write_pair(
-                    seen,
+                    observed,
                     desired,
                     names.archiver_secret(),
                     replaces,
-                    &for_archiver(self.mint, seen)?,
+                    &archiver_pair(self.issue_certificate, observed)?,
                 )
                 .await
             }
-            Step::Tell { member, pod, shown } => {
-                self.annotate_pod(seen, *member, pod, json!({ CERTIFICATES: shown }))
+            Step::AnnounceCertificates {
+                member,
+                pod,
+                presented,
+            } => {
+                self.annotate_pod(observed, *member, pod, json!({ CERTIFICATES: presented }))
                     .await
             }
-            Step::Note { member, pod, shown } => {
-                self.annotate_pod(seen, *member, pod, json!({ CERTIFICATES_SHOWN: shown }))
-                    .await
+            Step::RecordLoadedCertificates {
+                member,
+                pod,
+                presented,
+            } => {
+                self.annotate_pod(
+                    observed,
+                    *member,
+                    pod,
+                    json!({ CERTIFICATES_LOADED: presented }),
+                )
+                .await
             }
-            Step::Discard { name, secret } => {
-                self.delete::<Secret>("Secret", seen, name, secret).await
+            Step::DeleteSecret { name, secret } => {
+                self.delete::<Secret>(observed, name, secret).await
             }
-            Step::Unpublish(trust) => {
-                self.delete::<ConfigMap>("ConfigMap", seen, &names.ca_config_map(), trust)
+            Step::DeleteCaBundles(trust) => {
+                self.delete::<ConfigMap>(observed, &names.ca_config_map(), trust)
                     .await
             }
             _ => Ok(Outcome::NotYet),
@@ -229,79 +252,77 @@ impl<E: Etcd> Executor<'_, E> {
 
     async fn write_pair(
         &self,
-        seen: &Observed,
+        observed: &Observed,
         desired: &Desired<'_>,
         name: String,
-        replaces: Option<&Target>,
+        replaces: Option<&ObjectVersion>,
         Pair { certificates, key }: &Pair,
     ) -> Result<Outcome, Error> {
         let files = Files::from([file("tls.crt", certificates), file("tls.key", &key.0)]);
         let Some(target) = replaces else {
-            let secret = desired.secret(name, PAIR, &BTreeMap::new(), &files)?;
-            return self.create("Secret", seen, secret).await;
+            let secret = desired.secret(name, TLS_SECRET_TYPE, &BTreeMap::new(), &files)?;
+            return self.create(observed, secret).await;
         };
         let change = with_preconditions(target, json!({ "data": secret_data(&files) }));
-        self.merge::<Secret>(&format!("update the Secret {name}"), seen, &name, change)
-            .await
-    }
-
-    async fn annotate_pod(
-        &self,
-        seen: &Observed,
-        member: i64,
-        pod: &str,
-        notes: Value,
-    ) -> Result<Outcome, Error> {
-        let change = json!({ "metadata": { "uid": pod, "annotations": notes } });
-        self.merge::<Pod>("annotate the pod", seen, &seen.names.pod(member), change)
-            .await
+        self.merge::<Secret>(
+            &format!("update the Secret {name}"),
+            observed,
+            &name,
+            change,
+        )
+        .await
     }
 
     async fn create_authority(
         &self,
-        seen: &Observed,
+        observed: &Observed,
         desired: &Desired<'_>,
         side: Side,
-        replaces: Option<&Target>,
+        replaces: Option<&ObjectVersion>,
         files: &Files,
     ) -> Result<Outcome, Error> {
-        let asked = seen.pki.asked.as_ref();
+        let request = observed.pki.rotation_request.as_ref();
         if let Some(target) = replaces {
-            let change = (secret_patch(files, &AUTHORITY_FILES), asked);
+            let change = (secret_patch(files, &AUTHORITY_FILES), request);
             return self
-                .rotate("create a new CA", seen, side, target, change)
+                .rotate("create a new CA", observed, side, target, change)
                 .await;
         }
-        let mut notes = BTreeMap::from([(SINCE, seen.now.to_string())]);
-        notes.extend(asked.map(|asked| (ROTATE_CA, asked.clone())));
-        let name = seen.names.authority(side);
-        let secret = desired.secret(name, "Opaque", &notes, files)?;
-        self.create("Secret", seen, secret).await
+        let mut annotations = BTreeMap::from([(SINCE, observed.now.to_string())]);
+        annotations.extend(request.map(|request| (ROTATE_CA, request.clone())));
+        let name = observed.names.authority(side);
+        let secret = desired.secret(name, "Opaque", &annotations, files)?;
+        self.create(observed, secret).await
     }
 
     /// Patches a CA's Secret, and records the time and the rotation request that this handles.
     async fn rotate(
         &self,
         action: &str,
-        seen: &Observed,
+        observed: &Observed,
         side: Side,
-        authority: &Target,
-        (data, asked): (Value, Option<&String>),
+        authority: &ObjectVersion,
+        (data, request): (Value, Option<&String>),
     ) -> Result<Outcome, Error> {
-        let mut notes = json!({ SINCE: seen.now.to_string() });
-        if let Some(asked) = asked {
-            notes[ROTATE_CA] = json!(asked);
+        let mut annotations = json!({ SINCE: observed.now.to_string() });
+        if let Some(request) = request {
+            annotations[ROTATE_CA] = json!(request);
         }
-        let change = json!({ "metadata": { "annotations": notes }, "data": data });
-        let name = seen.names.authority(side);
-        self.merge::<Secret>(action, seen, &name, with_preconditions(authority, change))
-            .await
+        let change = json!({ "metadata": { "annotations": annotations }, "data": data });
+        let name = observed.names.authority(side);
+        self.merge::<Secret>(
+            action,
+            observed,
+            &name,
+            with_preconditions(authority, change),
+        )
+        .await
     }
 }
 
 /// A CA's files after the next CA has become the signer. The previous CA's key is discarded.
-fn files_after_switch(seen: &Observed, side: Side) -> Result<Files, Error> {
-    let authority = authority(seen, side)?;
+fn files_after_switch(observed: &Observed, side: Side) -> Result<Files, Error> {
+    let authority = authority(observed, side)?;
     let next = authority
         .next
         .as_ref()
@@ -319,10 +340,10 @@ fn files_after_switch(seen: &Observed, side: Side) -> Result<Files, Error> {
 }
 
 /// The files of a member's Secret: for each side the certificate, its key and its CAs.
-fn member_secret_files(mint: &IssueFn, seen: &Observed, member: i64) -> Result<Files, Error> {
+fn member_secret_files(issue: &IssueFn, observed: &Observed, member: i64) -> Result<Files, Error> {
     let mut files = Files::new();
     for side in Side::ALL {
-        let (Pair { certificates, key }, trusted) = leaf(mint, seen, member, side)?;
+        let (Pair { certificates, key }, trusted) = member_leaf(issue, observed, member, side)?;
         files.extend([
             (format!("{}.crt", side.leaf()), certificates),
             (format!("{}.key", side.leaf()), key.0),
@@ -333,54 +354,78 @@ fn member_secret_files(mint: &IssueFn, seen: &Observed, member: i64) -> Result<F
 }
 
 /// A member's certificate and key for one side, and their CAs.
-fn leaf(mint: &IssueFn, seen: &Observed, member: i64, side: Side) -> Result<(Pair, String), Error> {
-    let (names, pki) = (&seen.names, &seen.pki);
+fn member_leaf(
+    issue: &IssueFn,
+    observed: &Observed,
+    member: i64,
+    side: Side,
+) -> Result<(Pair, String), Error> {
+    let names = &observed.names;
+    let pki = &observed.pki;
     let renewing = pki.renewing_issuer(side, member);
     if !pki.can_certify(side, member) && renewing.is_none() {
         // Keep the current certificate, so that the other side is still renewed before it expires.
-        let own = pki
+        let current = pki
             .members
             .get(&member)
             .ok_or_else(|| missing_key_error(side))?;
-        let pair = own
+        let pair = current
             .pairs
             .get(&side)
             .ok_or_else(|| missing_key_error(side))?;
-        let issuers = own.issuers.get(&side).into_iter().flatten();
+        let issuers = current.issuers.get(&side).into_iter().flatten();
         return Ok((pair.clone(), join_pem(issuers)));
     }
-    if let Some(given) = pki.given.get(&side).filter(|_| renewing.is_none()) {
-        return Ok((given.shown.clone(), given.trusted.clone()));
+    if let Some(external) = pki.external.get(&side).filter(|_| renewing.is_none()) {
+        return Ok((external.presented.clone(), external.trusted.clone()));
     }
-    let issuer = renewing.map_or_else(|| issuer(seen, side), Ok)?;
-    let more = &seen.spec.tls.client.extra_sans;
-    let hosts = subject_alt_names(names, member, side, &seen.settings.cluster_domain, more);
+
+    let issuer = renewing.map_or_else(|| issuer(observed, side), Ok)?;
+    let extra_sans = &observed.spec.tls.client.extra_sans;
+    let hosts = subject_alt_names(
+        names,
+        member,
+        side,
+        &observed.settings.cluster_domain,
+        extra_sans,
+    );
     let name = names.member(member);
-    let order = CertificateRequest::Leaf {
+    let request = CertificateRequest::Leaf {
         issuer,
         name: &name,
         hosts: &hosts,
         r#use: Use::Member,
     };
-    let minted = mint(order, seen.now)?;
+    let issued = issue(request, observed.now)?;
     let pair = Pair {
-        certificates: minted.certificate,
-        key: Key(minted.key),
+        certificates: issued.certificate,
+        key: Key(issued.key),
     };
     Ok((pair, issuer.certificate.pem()))
 }
 
-fn next_name(seen: &Observed) -> Option<&String> {
-    let next = seen.pki.client.as_ref()?.next.as_ref();
-    next.map(|next| &next.certificate.name)
+fn next_name(observed: &Observed) -> Option<&String> {
+    observed
+        .pki
+        .client
+        .as_ref()?
+        .next
+        .as_ref()
+        .map(|next| &next.certificate.name)
 }
 
 /// The files of the client Secret. While no CA can sign, only the CA bundle is updated.
-fn for_clients(mint: &IssueFn, seen: &Observed, by_next: bool) -> Result<Files, Error> {
-    let trusted = seen.pki.trusted_by_clients();
-    let trusted = trusted.ok_or_else(|| missing_key_error(Side::Client))?;
+fn client_secret_files(
+    issue: &IssueFn,
+    observed: &Observed,
+    by_next: bool,
+) -> Result<Files, Error> {
+    let trusted = observed
+        .pki
+        .trusted_by_clients()
+        .ok_or_else(|| missing_key_error(Side::Client))?;
     let mut files = Files::from([file("ca.crt", trusted)]);
-    let authority = seen.pki.client.as_ref();
+    let authority = observed.pki.client.as_ref();
     let issuer = authority.and_then(|authority| {
         if by_next {
             authority.next.as_ref()
@@ -389,45 +434,45 @@ fn for_clients(mint: &IssueFn, seen: &Observed, by_next: bool) -> Result<Files, 
         }
     });
     if let Some(issuer) = issuer {
-        let order = CertificateRequest::Leaf {
+        let request = CertificateRequest::Leaf {
             issuer,
             name: CLIENT,
             hosts: &BTreeSet::new(),
             r#use: Use::Client,
         };
-        let minted = mint(order, seen.now)?;
+        let issued = issue(request, observed.now)?;
         files.extend([
-            file("tls.crt", minted.certificate),
-            file("tls.key", minted.key),
+            file("tls.crt", issued.certificate),
+            file("tls.key", issued.key),
         ]);
     }
     Ok(files)
 }
 
 /// A certificate for the user root, which the journal requires. Without a CA of the cluster it is the operator's own.
-fn for_archiver(mint: &IssueFn, seen: &Observed) -> Result<Pair, Error> {
-    let issuer = match issuer(seen, Side::Client) {
+fn archiver_pair(issue: &IssueFn, observed: &Observed) -> Result<Pair, Error> {
+    let issuer = match issuer(observed, Side::Client) {
         Ok(issuer) => issuer,
-        Err(lost) => {
-            return seen
+        Err(error) => {
+            return observed
                 .pki
-                .caller
+                .operator_client
                 .clone()
                 .and_then(|caller| caller.pair)
-                .ok_or(lost);
+                .ok_or(error);
         }
     };
-    let minted = mint(
+    let issued = issue(
         CertificateRequest::Leaf {
             issuer,
             name: ROOT,
             hosts: &BTreeSet::new(),
             r#use: Use::Client,
         },
-        seen.now,
+        observed.now,
     )?;
     Ok(Pair {
-        certificates: minted.certificate,
-        key: Key(minted.key),
+        certificates: issued.certificate,
+        key: Key(issued.key),
     })
 }

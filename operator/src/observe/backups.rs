@@ -9,24 +9,27 @@ use k8s_openapi::api::{
     core::v1::{PersistentVolumeClaim, Pod, Secret},
 };
 use kube::{Api, Client, Resource, ResourceExt, api::ListParams, core::NamespaceResourceScope};
+use planner::{
+    common::Kind,
+    desired::{Desired, hash},
+    metadata::{ObjectVersion, annotation, is_labelled},
+    names::{
+        ARCHIVER_COMPONENT, BACKUP_OF, COMPONENT, DESIRED_HASH, Names, RESTORE, TASK_COMPONENT,
+        TEMPLATE_HASH,
+    },
+    observed::{
+        Observed,
+        backups::{Backups, Progress, StagedMember, Task},
+        member::{Volume, parse_pvc},
+        pod::{parse_pod, parse_task_result},
+    },
+};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::{Progress, StagedMember, Task};
-use crate::{
-    Error,
-    common::Kind,
-    desired::{Desired, hash},
-    etcd::Etcd,
-    names::{
-        ARCHIVER_COMPONENT, BACKUP_OF, COMPONENT, Names, RESTORE, TASK_COMPONENT, TEMPLATE_HASH,
-        WANTED,
-    },
-    observe::{
-        Observed, Target, Volume, annotation, is_labelled, list, pod_seen, read, task_end,
-        volume_seen, with_timeout,
-    },
-};
+use crate::{Error, etcd::Etcd};
+
+use super::{list, read, with_timeout};
 
 /// Timeout of the request for the archiver's report.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,14 +37,18 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Records a PVC that a restore fills. Returns whether to hide it: the other rules do not see it until its member is
 /// due to start.
 pub(crate) fn record_staged(
-    to: &mut Observed,
+    observed: &mut Observed,
     claim: &PersistentVolumeClaim,
     volume: &Volume,
 ) -> bool {
-    let progress =
-        annotation(&claim.metadata, RESTORE).filter(|_| is_labelled(&claim.metadata, &to.names));
-    let progress: Option<Progress> = progress.and_then(|json| serde_json::from_str(&json).ok());
-    let Some((member, progress)) = to.names.member_number(&claim.name_any()).zip(progress) else {
+    let progress: Option<Progress> = annotation(&claim.metadata, RESTORE)
+        .filter(|_| is_labelled(&claim.metadata, &observed.names))
+        .and_then(|json| serde_json::from_str(&json).ok());
+    let Some((member, progress)) = observed
+        .names
+        .member_number(&claim.name_any())
+        .zip(progress)
+    else {
         return false;
     };
     let is_hidden = !matches!(
@@ -49,13 +56,13 @@ pub(crate) fn record_staged(
         RestorePhase::Starting | RestorePhase::CuttingOver
     );
     // The PVC of a failed restore may stay terminating for a long time on a failed node.
-    if to
+    if observed
         .backups
         .staged
         .as_ref()
         .is_none_or(|other| other.member < member)
     {
-        to.backups.staged = Some(StagedMember {
+        observed.backups.staged = Some(StagedMember {
             member,
             volume: volume.clone(),
             progress,
@@ -65,42 +72,37 @@ pub(crate) fn record_staged(
 }
 
 /// Records the backup pods among `pods`, and reads the other backup objects.
-pub(crate) async fn take(
+pub(crate) async fn read_backups(
     client: &Client,
     desired: &Desired<'_>,
     pods: &[Pod],
-    to: &mut Observed,
+    observed: &mut Observed,
 ) -> Result<(), Error> {
     let names = desired.names;
-    let pods_of = |component: &'static str| {
-        pods.iter().filter(move |pod| {
-            is_labelled(&pod.metadata, names)
-                && pod
-                    .labels()
-                    .get(COMPONENT)
-                    .is_some_and(|own| own == component)
-        })
-    };
-    let backups = &mut to.backups;
-    backups.tasks = pods_of(TASK_COMPONENT)
+
+    let backups = &mut observed.backups;
+    backups.tasks = pods_of(pods, names, TASK_COMPONENT)
         .map(|pod| {
             (
                 pod.name_any(),
                 Task {
-                    pod: pod_seen(pod),
-                    ended: task_end(pod),
+                    pod: parse_pod(pod),
+                    ended: parse_task_result(pod),
                 },
             )
         })
         .collect();
-    let restores = backups
+
+    let is_restoring = backups
         .staged
         .as_ref()
         .is_some_and(|staged| !staged.progress.is_bootstrap);
-    let had_backups = to.status.backup.is_some() || pods_of(ARCHIVER_COMPONENT).next().is_some();
-    if desired.spec.backup.is_none() && !had_backups && !restores {
+    let had_backups = observed.status.backup.is_some()
+        || pods_of(pods, names, ARCHIVER_COMPONENT).next().is_some();
+    if desired.spec.backup.is_none() && !had_backups && !is_restoring {
         return Ok(());
     }
+
     let listed = tokio::try_join!(
         list::<Deployment>(client, names, "Deployments"),
         list_requests(client, names),
@@ -115,11 +117,12 @@ pub(crate) async fn take(
         }
         listed => listed?,
     };
-    let mut archiver = Deployment::default();
+
+    let mut desired_archiver = Deployment::default();
     let mut archive = None;
     if let Some(backup) = &desired.spec.backup {
         (backups.secrets, backups.missing_secret) = read_secrets(client, names, backup).await?;
-        archiver =
+        desired_archiver =
             desired.archiver_deployment(backup, &backups.secrets, desired.spec.hibernated)?;
         if backup
             .volume
@@ -131,39 +134,67 @@ pub(crate) async fn take(
                 "read the PVC of the archive",
                 api.get_opt(&names.archiver()),
             )
-            .await?;
-            let claim = claim.filter(|claim| claim.labels().get(BACKUP_OF) == Some(&names.cluster));
-            backups.volume = claim.as_ref().map(|claim| volume_seen(claim, &names.uid));
+            .await?
+            .filter(|claim| claim.labels().get(BACKUP_OF) == Some(&names.cluster));
+            backups.volume = claim.as_ref().map(|claim| parse_pvc(claim, &names.uid));
             archive = claim;
         }
     }
-    // Not compared field by field, because admission webhooks rewrite images and add sidecars.
-    let essence = |of: &Deployment| {
-        (
-            annotation(&of.metadata, WANTED),
-            of.spec.as_ref().and_then(|spec| spec.replicas),
-        )
-    };
-    let own = deployments
-        .iter()
-        .find(|own| own.name_any() == names.archiver() && is_labelled(&own.metadata, names));
-    backups.archiver = own.map(|own| {
-        (
-            Target::of(&own.metadata),
-            essence(own) == essence(&archiver),
-        )
-    });
-    let template = archiver
-        .spec
-        .and_then(|spec| annotation(&spec.template.metadata?, TEMPLATE_HASH));
-    let current = pods_of(ARCHIVER_COMPONENT)
-        .map(pod_seen)
-        .filter(|pod| !pod.deleting && Some(&pod.made.whole) == template.as_ref());
-    backups.archiver_pod = current.max_by_key(|pod| (pod.ready, pod.created));
+
+    record_archiver(names, &deployments, pods, desired_archiver, backups);
     if let Some(archive) = archive {
-        to.check_common_metadata(Kind::PersistentVolumeClaim, &archive.metadata);
+        observed.check_common_metadata(Kind::PersistentVolumeClaim, &archive.metadata);
     }
     Ok(())
+}
+
+/// Records the archiver's Deployment, and its pod with the desired template.
+fn record_archiver(
+    names: &Names,
+    deployments: &[Deployment],
+    pods: &[Pod],
+    desired_archiver: Deployment,
+    backups: &mut Backups,
+) {
+    // Not compared field by field, because admission webhooks rewrite images and add sidecars.
+    let hash_and_replicas = |deployment: &Deployment| {
+        (
+            annotation(&deployment.metadata, DESIRED_HASH),
+            deployment.spec.as_ref().and_then(|spec| spec.replicas),
+        )
+    };
+    let deployment = deployments.iter().find(|deployment| {
+        deployment.name_any() == names.archiver() && is_labelled(&deployment.metadata, names)
+    });
+    backups.archiver = deployment.map(|deployment| {
+        (
+            ObjectVersion::of(&deployment.metadata),
+            hash_and_replicas(deployment) == hash_and_replicas(&desired_archiver),
+        )
+    });
+
+    let template = desired_archiver
+        .spec
+        .and_then(|spec| annotation(&spec.template.metadata?, TEMPLATE_HASH));
+    let current = pods_of(pods, names, ARCHIVER_COMPONENT)
+        .map(parse_pod)
+        .filter(|pod| !pod.deleting && Some(&pod.template.full_hash) == template.as_ref());
+    backups.archiver_pod = current.max_by_key(|pod| (pod.ready, pod.created));
+}
+
+/// The cluster's pods of one component.
+fn pods_of<'a>(
+    pods: &'a [Pod],
+    names: &'a Names,
+    component: &'a str,
+) -> impl Iterator<Item = &'a Pod> {
+    pods.iter().filter(move |pod| {
+        is_labelled(&pod.metadata, names)
+            && pod
+                .labels()
+                .get(COMPONENT)
+                .is_some_and(|label| label == component)
+    })
 }
 
 /// Lists the EtcdBackups or EtcdRestores of a cluster, oldest first.
@@ -192,8 +223,9 @@ async fn read_secrets(
     let api: Api<Secret> = Api::namespaced(client.clone(), &names.namespace);
     let bucket = backup.s3.clone().unwrap_or_default();
     // The UID salts the hash, which is public.
-    let (mut contents, mut missing) = (vec![json!(names.uid)], None);
-    let mut named = vec![
+    let mut contents = vec![json!(names.uid)];
+    let mut missing = None;
+    let mut references = vec![
         (backup.encryption_key_secret_ref.as_ref(), &["key"][..]),
         (
             bucket.credentials_secret_ref.as_ref(),
@@ -202,9 +234,10 @@ async fn read_secrets(
         (bucket.ca_secret_ref.as_ref(), &["ca.crt"]),
     ];
     for former in &backup.former_encryption_key_secret_refs {
-        named.push((Some(former), &["key"]));
+        references.push((Some(former), &["key"]));
     }
-    for (secret, keys) in named {
+
+    for (secret, keys) in references {
         let Some(secret) = secret else { continue };
         let found = read("read a Secret of spec.backup", api.get_opt(&secret.name)).await?;
         let data = found.and_then(|found| found.data).unwrap_or_default();
@@ -220,8 +253,15 @@ async fn read_secrets(
 }
 
 /// Fetches the archiver's report, if its pod is ready and responds.
-pub(crate) async fn ask_archiver<E: Etcd>(etcd: &E, of: &Observed) -> Option<Report> {
-    let pod = of.backups.archiver_pod.as_ref().filter(|pod| pod.ready)?;
+pub(crate) async fn fetch_archiver_report<E: Etcd>(
+    etcd: &E,
+    observed: &Observed,
+) -> Option<Report> {
+    let pod = observed
+        .backups
+        .archiver_pod
+        .as_ref()
+        .filter(|pod| pod.ready)?;
     with_timeout(etcd.backup_report(pod.ip.as_ref()?, CALL_TIMEOUT))
         .await
         .ok()

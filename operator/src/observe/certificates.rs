@@ -1,53 +1,35 @@
-//! Validates external certificates before any member gets them. Problems are reported, and members keep their current
-//! certificates.
+//! Reads and validates external certificates before any member gets them, and fetches the certificates that members
+//! use. Problems are reported, and members keep their current certificates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::cluster::Tls;
+use futures::future::join_all;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client};
-
-use crate::{
-    Error,
-    names::Names,
-    observe::{Observed, read},
+use planner::{
+    names::{Names, Side},
+    observed::{
+        Observed,
+        certificates::{parse_pair, text},
+    },
+    pki::{ExternalCertificates, Pair, PresentedCertificates},
 };
 
-use super::{
-    Certificate, Key, Side,
-    read::{Data, text},
-};
+use crate::{Error, etcd::Etcd};
+
+use super::{read, with_timeout};
 
 /// Files of a certificate and its key.
-const PAIR: &[&str] = &["tls.crt", "tls.key"];
+const PAIR_FILES: &[&str] = &["tls.crt", "tls.key"];
 /// The file of a CA bundle.
-const BUNDLE: &[&str] = &["ca.crt"];
+const BUNDLE_FILES: &[&str] = &["ca.crt"];
 
-/// A certificate chain and its key, in PEM form.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pair {
-    /// The chain, leaf first.
-    pub certificates: String,
-    /// The key of the leaf.
-    pub key: Key,
-}
-
-impl Pair {
-    /// Reads it from a Secret's data.
-    pub(super) fn of(data: &Data) -> Self {
-        Self {
-            certificates: text(data, "tls.crt"),
-            key: Key(text(data, "tls.key")),
-        }
-    }
-
-    /// Checks that members with these CAs accept it as the operator's client certificate. Otherwise the operator cannot
-    /// manage them.
-    fn check_caller(&self, trusted: &str) -> Result<(), String> {
-        let Self { certificates, key } = self;
-        let checked = tls::check_client(trusted, certificates, &key.0);
-        checked.map_err(|error| describe_error(&error))
-    }
+/// Checks that members with these CAs accept a pair as the operator's client certificate. Otherwise the operator cannot
+/// manage them.
+fn check_operator_certificate(pair: &Pair, trusted: &str) -> Result<(), String> {
+    tls::check_client(trusted, &pair.certificates, &pair.key.0)
+        .map_err(|error| describe_error(&error))
 }
 
 /// Describes a certificate error without the file path, because there is no file.
@@ -58,105 +40,111 @@ fn describe_error(error: &tls::Error) -> String {
     }
 }
 
-/// The external certificates of one side.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ExternalCertificates {
-    /// The name of the Secret with the members' certificate.
-    pub secret: String,
-    /// The certificate that members present.
-    pub shown: Pair,
-    /// The CA bundle, in PEM form.
-    pub trusted: String,
-    /// The operator's client certificate.
-    pub caller: Pair,
-    /// Whether clients that use the cluster's client Secret still need time to load these CAs.
-    pub is_early: bool,
-    /// Members that the certificate is not valid for. The other members can use it.
-    pub unnamed: BTreeSet<i64>,
-    /// A problem that affects all members: a reason and a message.
-    pub problem: Option<(&'static str, String)>,
-}
-
-impl ExternalCertificates {
-    /// The leaf certificate that members present.
-    pub fn certificate(&self) -> Option<Certificate> {
-        Certificate::read(&self.shown.certificates)
-            .into_iter()
-            .next()
+/// Checks for which of these members an external certificate is valid, and on the client side whether it is valid for
+/// the Service.
+fn validate(
+    external: &mut ExternalCertificates,
+    members: &BTreeMap<i64, String>,
+    service: Option<String>,
+) {
+    if external.problem.is_some() {
+        return;
     }
 
-    /// Checks for which of these members the certificate is valid, and on the client side whether it is valid for the
-    /// Service.
-    fn check(&mut self, members: &BTreeMap<i64, String>, service: Option<String>) {
-        if self.problem.is_some() {
+    if let Some(certificate) = external.certificate() {
+        external.uncovered_members = members
+            .iter()
+            .filter(|(_, host)| !certificate.is_for(host))
+            .map(|(number, _)| *number)
+            .collect();
+        let covers_no_member =
+            !members.is_empty() && external.uncovered_members.len() == members.len();
+        if covers_no_member
+            || service
+                .as_ref()
+                .is_some_and(|host| !certificate.is_for(host))
+        {
+            // Report all missing names at once, so that a user need not add them one by one.
+            let missing: Vec<&str> = members
+                .values()
+                .chain(&service)
+                .filter(|host| !certificate.is_for(host))
+                .map(String::as_str)
+                .collect();
+            let message = format!(
+                "the certificate in the Secret {} is not valid for {}",
+                external.secret,
+                missing.join(", ")
+            );
+            external.problem = Some(("SANMismatch", message));
             return;
         }
-        if let Some(own) = self.certificate() {
-            let unnamed = members.iter().filter(|(_, host)| !own.is_for(host));
-            self.unnamed = unnamed.map(|(number, _)| *number).collect();
-            let names_no_member = !members.is_empty() && self.unnamed.len() == members.len();
-            if names_no_member || service.as_ref().is_some_and(|host| !own.is_for(host)) {
-                // Report all missing names at once, so that a user need not add them one by one.
-                let hosts = members.values().chain(&service);
-                let missing: Vec<&str> = hosts
-                    .filter(|host| !own.is_for(host))
-                    .map(String::as_str)
-                    .collect();
-                let message = format!(
-                    "the certificate in the Secret {} is not valid for {}",
-                    self.secret,
-                    missing.join(", ")
-                );
-                self.problem = Some(("SANMismatch", message));
-                return;
-            }
-        }
-        let named = members
-            .iter()
-            .filter(|(number, _)| !self.unnamed.contains(number));
-        let hosts = named.map(|(_, host)| host).chain(&service);
-        let Pair { certificates, key } = &self.shown;
-        let mut wrong =
-            hosts.filter_map(|host| tls::check(&self.trusted, certificates, &key.0, host).err());
-        if let Some(error) = wrong.next() {
-            let problem = describe_error(&error);
-            let message = format!("the Secret {} is not usable: {problem}", self.secret);
-            self.problem = Some(("CertificateUnusable", message));
-        } else if let Err(error) = self.caller.check_caller(&self.trusted) {
-            let message =
-                format!("members would reject the operator's client certificate: {error}");
-            self.problem = Some(("CertificateUnusable", message));
-        }
+    }
+
+    let Pair { certificates, key } = &external.presented;
+    let first_error = members
+        .iter()
+        .filter(|(number, _)| !external.uncovered_members.contains(number))
+        .map(|(_, host)| host)
+        .chain(&service)
+        .find_map(|host| tls::check(&external.trusted, certificates, &key.0, host).err());
+    if let Some(error) = first_error {
+        let problem = describe_error(&error);
+        let message = format!("the Secret {} is not usable: {problem}", external.secret);
+        external.problem = Some(("CertificateUnusable", message));
+    } else if let Err(error) =
+        check_operator_certificate(&external.operator_client, &external.trusted)
+    {
+        let message = format!("members would reject the operator's client certificate: {error}");
+        external.problem = Some(("CertificateUnusable", message));
     }
 }
 
 /// Reads the Secrets that the spec names, and validates them for the current members and the next ones.
-pub(crate) async fn take(client: &Client, to: &mut Observed) -> Result<(), Error> {
-    if !to.names.tls_mode().has_certificates() {
+pub(crate) async fn read_external_certificates(
+    client: &Client,
+    observed: &mut Observed,
+) -> Result<(), Error> {
+    if !observed.names.tls_mode().has_certificates() {
         return Ok(());
     }
-    let mut numbers: Vec<i64> = to.members.keys().copied().collect();
-    let asked = usize::try_from(to.spec.replicas).unwrap_or_default();
+
+    let mut numbers: Vec<i64> = observed.members.keys().copied().collect();
+    let replicas = usize::try_from(observed.spec.replicas).unwrap_or_default();
     // Two members join at once.
-    let next = to.status.next_member..to.status.next_member.saturating_add(2);
-    numbers.extend(next.take(asked.saturating_sub(numbers.len())));
-    let hosts = numbers
+    let next = observed.status.next_member..observed.status.next_member.saturating_add(2);
+    numbers.extend(next.take(replicas.saturating_sub(numbers.len())));
+    let hosts: BTreeMap<i64, String> = numbers
         .iter()
-        .map(|number| (*number, to.names.host(*number)));
-    let hosts: BTreeMap<i64, String> = hosts.collect();
-    let service = to.names.service_host();
+        .map(|number| (*number, observed.names.host(*number)))
+        .collect();
+
+    let service = observed.names.service_host();
     for side in Side::ALL {
-        if let Some(mut given) = read_external(client, &to.names, &to.spec.tls, side).await? {
-            given.check(&hosts, (side == Side::Client).then(|| service.clone()));
-            let clients = to.pki.clients.as_ref().filter(|_| side == Side::Client);
-            given.is_early =
-                clients.is_some_and(|clients| !clients.have_loaded(&given.trusted, to.now));
-            to.pki.given.insert(side, given);
+        if let Some(mut external) =
+            read_external(client, &observed.names, &observed.spec.tls, side).await?
+        {
+            validate(
+                &mut external,
+                &hosts,
+                (side == Side::Client).then(|| service.clone()),
+            );
+            let clients = observed
+                .pki
+                .client_secret
+                .as_ref()
+                .filter(|_| side == Side::Client);
+            external.awaits_client_reload = clients
+                .is_some_and(|clients| !clients.has_been_loaded(&external.trusted, observed.now));
+            observed.pki.external.insert(side, external);
         }
     }
-    if let (Some(caller), Some(trust)) = (&mut to.pki.caller, &to.pki.trust) {
-        let pair = caller.pair.take();
-        caller.pair = pair.filter(|pair| pair.check_caller(&trust.client).is_ok());
+
+    if let (Some(saved), Some(trust)) =
+        (&mut observed.pki.operator_client, &observed.pki.ca_bundles)
+    {
+        let pair = saved.pair.take();
+        saved.pair = pair.filter(|pair| check_operator_certificate(pair, &trust.client).is_ok());
     }
     Ok(())
 }
@@ -167,8 +155,9 @@ async fn read_external(
     tls: &Tls,
     side: Side,
 ) -> Result<Option<ExternalCertificates>, Error> {
-    let of_clients = tls.client.secrets();
-    let [shown, trusted, caller] = match (side, &of_clients, &tls.peer.secret_ref) {
+    let client_secrets = tls.client.secrets();
+    let [presented, trusted, operator_client] = match (side, &client_secrets, &tls.peer.secret_ref)
+    {
         (Side::Client, Some(secrets), _) => [
             &secrets.server,
             &secrets.trusted_ca,
@@ -177,25 +166,84 @@ async fn read_external(
         (Side::Peer, _, Some(secret)) => [&secret.name, &secret.name, &secret.name],
         _ => return Ok(None),
     };
+
     let api: Api<Secret> = Api::namespaced(client.clone(), &names.namespace);
     let mut problem = None;
     let mut files = Vec::new();
-    for (name, wanted) in [(shown, PAIR), (trusted, BUNDLE), (caller, PAIR)] {
+    for (name, required_files) in [
+        (presented, PAIR_FILES),
+        (trusted, BUNDLE_FILES),
+        (operator_client, PAIR_FILES),
+    ] {
         let secret = read("read a Secret of certificates", api.get_opt(name)).await?;
         let data = secret.and_then(|secret| secret.data).unwrap_or_default();
-        if let Some(file) = wanted.iter().find(|file| !data.contains_key(**file)) {
+        if let Some(file) = required_files
+            .iter()
+            .find(|file| !data.contains_key(**file))
+        {
             let message = format!("the Secret {name}, which spec.tls names, has no {file}");
             problem.get_or_insert(("SecretMissing", message));
         }
         files.push(data);
     }
+
     Ok(Some(ExternalCertificates {
-        secret: shown.clone(),
-        shown: Pair::of(&files[0]),
+        secret: presented.clone(),
+        presented: parse_pair(&files[0]),
         trusted: text(&files[1], "ca.crt"),
-        caller: Pair::of(&files[2]),
-        is_early: false,
-        unnamed: BTreeSet::new(),
+        operator_client: parse_pair(&files[2]),
+        awaits_client_reload: false,
+        uncovered_members: BTreeSet::new(),
         problem,
     }))
+}
+
+/// Fetches the certificates that members use. A member is not queried if its pod's annotation already confirms the
+/// expected ones.
+pub async fn fetch_presented<E: Etcd>(
+    etcd: &E,
+    observed: &Observed,
+) -> Vec<(i64, Option<PresentedCertificates>)> {
+    let requests = observed
+        .callable_members()
+        .filter_map(|(number, address, limit)| {
+            let pod = observed.pki.pods.get(&number)?;
+            let template = &observed.members.get(&number)?.pod.as_ref()?.template;
+            let tls_modes = [
+                observed.names.tls_mode(),
+                template.effective_tls_mode(&observed.names),
+            ];
+            if !tls_modes.iter().all(|tls_mode| tls_mode.has_certificates()) {
+                return None;
+            }
+            let expected = observed.pki.expected_certificates(number);
+            let confirmed = expected.filter(|expected| pod.confirmed == Some(expected.to_string()));
+            Some(async move {
+                let presented = match confirmed {
+                    Some(confirmed) => Some(confirmed),
+                    None => with_timeout(etcd.fetch_certificates(address, limit))
+                        .await
+                        .ok(),
+                };
+                (number, presented)
+            })
+        });
+    join_all(requests).await
+}
+
+/// Fetches the connected clients of each member, while a client CA is being replaced.
+pub async fn fetch_connected<E: Etcd>(
+    etcd: &E,
+    observed: &Observed,
+) -> BTreeMap<i64, Option<Vec<Client>>> {
+    if observed.pki.outgoing_client_cas().is_empty() {
+        return BTreeMap::new();
+    }
+    let requests = observed
+        .callable_members()
+        .map(|(number, address, limit)| async move {
+            let clients = with_timeout(etcd.fetch_clients(address, limit)).await;
+            (number, clients.ok())
+        });
+    join_all(requests).await.into_iter().collect()
 }

@@ -16,25 +16,25 @@ use crds::{
 use e2e::{Kind, Member, Server};
 use jiff::Timestamp;
 use k8s_openapi::{ByteString, api::core::v1::Secret};
+use mtls::{
+    connect::{ConnectionSettings, Ports, connect_tls},
+    issue::{self, Use},
+};
 use operator::{
     access::{
         observe::Memory,
         run_pass,
-        store::{
-            AllNames, Change, Connect, Grants, GrpcSession, Keys, Password, PasswordCheck, Session,
-            Version,
-        },
+        session::{Connect, GrpcSession, Session},
     },
     etcd::{Etcd, Grpc},
-    names::SERVING,
-    pki::{
-        Authority, Certificate, Issuer, Pki, Side,
-        connect::{ConnectionSettings, Ports, connect_tls},
-        issue::{self, LEAF_LIFE, Use},
-    },
     reconcile::PassOutcome,
 };
 use parking_lot::Mutex;
+use planner::{
+    access::store::{AllNames, Change, Grants, Keys, Password, PasswordCheck, Version},
+    names::{SERVING, Side},
+    pki::{Authority, Certificate, Issuer, LEAF_LIFE, Pki},
+};
 use proto::etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -68,7 +68,7 @@ impl RealMember {
         let ca = issue::authority(Side::Client, now).unwrap();
         let issuer = Issuer::read(&ca.certificate, &ca.key).unwrap();
         let hosts = BTreeSet::from([ADDRESS.to_owned()]);
-        let own = issuer.sign("m", &hosts, Use::Member, now, LEAF_LIFE);
+        let own = issue::sign(&issuer, "m", &hosts, Use::Member, now, LEAF_LIFE);
         let own = own.unwrap();
         let mut flags = ["--client-cert-auth", "--bcrypt-cost=4"]
             .map(str::to_owned)
@@ -619,9 +619,15 @@ async fn the_operator_reads_the_clients_of_a_real_member_without_itself() {
     for kind in [Kind::Cairn, Kind::Etcd] {
         let member = RealMember::start(kind, &World::new());
         let (ca, hosts) = (&member.issuer, BTreeSet::new());
-        let own = ca
-            .sign("shop", &hosts, Use::Client, Timestamp::now(), LEAF_LIFE)
-            .unwrap();
+        let own = issue::sign(
+            &ca,
+            "shop",
+            &hosts,
+            Use::Client,
+            Timestamp::now(),
+            LEAF_LIFE,
+        )
+        .unwrap();
         let config =
             ::tls::client_config(&ca.certificate.pem(), &own.certificate, &own.key).unwrap();
         let (endpoint, address) = (

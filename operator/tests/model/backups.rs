@@ -6,7 +6,7 @@ use crds::{
     backup::ExistingBackupPolicy,
     status::condition::{BACKUP_HEALTHY, MEMBERS_UPDATED, STALLED},
 };
-use operator::{
+use planner::{
     names::{RESTORE, RETIRED_BY},
     plan::plan,
 };

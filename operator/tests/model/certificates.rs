@@ -14,9 +14,9 @@ use k8s_openapi::{
     ByteString,
     api::core::v1::{ConfigMap, Secret},
 };
-use operator::{
-    names::{CLIENTS_TRUST, LEAKED_CA},
-    pki::{Certificate, Side},
+use planner::{
+    names::{CLIENTS_TRUST, LEAKED_CA, Side},
+    pki::Certificate,
     plan::plan,
 };
 use serde::Deserialize;

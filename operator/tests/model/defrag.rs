@@ -7,7 +7,7 @@ use crds::{
 };
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use operator::names::DEFRAGMENT;
+use planner::names::DEFRAGMENT;
 use serde_json::{Value, json};
 
 use crate::model::{

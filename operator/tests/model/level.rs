@@ -1,6 +1,7 @@
 //! Models the cluster version with the real rules of `cairn`, and tests upgrades and downgrades.
 
-use operator::{etcd::CallOutcome, versions::Number};
+use operator::etcd::CallOutcome;
+use planner::versions::Number;
 use state::version::{Downgrade, Version, next_cluster_version};
 
 use crate::model::{

@@ -1,7 +1,7 @@
 //! Quorum recovery: one member forces a new cluster if a user requests it, and never otherwise.
 
 use crds::{EtcdClusterSpec, status::condition};
-use operator::names::{FENCE, RECOVER};
+use planner::names::{FENCE, RECOVER};
 
 use crate::model::{
     ADOPT, Do, End, Faults, NAME, Run, Scenario, created, moments, plan, play, play_with_faults,

@@ -8,7 +8,8 @@ use crds::{
     cluster::{ExtraArg, Services},
 };
 use kube::Client;
-use operator::{kind, names::DEFRAGMENT};
+use operator::kind;
+use planner::names::DEFRAGMENT;
 use serde_json::{Value, json};
 
 use crate::model::{

@@ -11,7 +11,7 @@ use k8s_openapi::{
     api::core::v1::{ResourceRequirements, Toleration},
     apimachinery::pkg::api::resource::Quantity,
 };
-use operator::{
+use planner::{
     Settings,
     names::{DEFRAGMENT, RESTART},
 };

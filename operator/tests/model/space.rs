@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use operator::{
+use planner::{
     etcd::{Alarm, AlarmKind},
     names::REPLACE,
 };

@@ -5,7 +5,7 @@ use crds::{
     cluster::RetainPolicy,
     status::{Phase, condition},
 };
-use operator::names::{FENCE, REPLACE};
+use planner::names::{FENCE, REPLACE};
 
 use crate::model::{
     Do, End, NAME, Run, created, from, moments, plan, play, play_to_end, play_with_faults,

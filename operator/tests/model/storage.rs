@@ -5,7 +5,7 @@ use crds::{
     cluster::{AntiAffinity, LogLevel},
     status::condition,
 };
-use operator::names::{DEFRAGMENT, REPLACE, RETIRED_BY};
+use planner::names::{DEFRAGMENT, REPLACE, RETIRED_BY};
 use serde_json::{Value, json};
 
 use crate::model::{

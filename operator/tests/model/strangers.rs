@@ -1,7 +1,7 @@
 //! Foreign objects with the cluster's label or name: those of a user, or of an earlier cluster.
 
 use crds::{cluster::RetainPolicy, status::condition};
-use operator::names::CLUSTER_UID;
+use planner::names::CLUSTER_UID;
 use serde_json::{Value, json};
 
 use crate::model::{

@@ -1,7 +1,7 @@
 //! Events that happen during another operation, or after another failure.
 
 use crds::EtcdClusterSpec;
-use operator::names::REPLACE;
+use planner::names::REPLACE;
 
 use crate::model::{
     Do, End, Run, Scenario, created, moments, plan, play, play_to_end, play_with_faults, replicas,

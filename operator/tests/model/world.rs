@@ -22,11 +22,11 @@ use std::{
 use contract::{Identity, Record};
 use crds::EtcdCluster;
 use jiff::Timestamp;
-use operator::{
+use parking_lot::Mutex;
+use planner::{
     etcd::{Alarm, Hashes, Member},
     versions::Number,
 };
-use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::Notify;

@@ -4,25 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crds::{EtcdRole, EtcdUser, status::AccessStatus, users::Access};
 use jiff::{SignedDuration, Timestamp};
-use operator::{
+use mtls::issue::{self, Use};
+use planner::{
     access::{
         plan::{
-            Action, Cluster, Decision, Managed, PasswordSeen, SecretSeen, Seen, Signer, plan_role,
-            plan_user,
+            Action, Cluster, Decision, Managed, ObservedAccess, ObservedPassword, ObservedSecret,
+            Signer, plan_role, plan_user,
         },
         restored::{repeated_deletions, status_before_changes},
         settings::{
-            KubernetesIssuer, MapSeen, PodSeen, SettingsPlan, SettingsSeen, Step, plan_settings,
+            KubernetesIssuer, ObservedConfigMap, ObservedPod, ObservedSettings, SettingsPlan, Step,
         },
         store::{AllNames, Change, Keys, Password, PasswordCheck, Store, Version},
     },
-    names::{ACCESS_FINALIZER, Names},
-    observe::INVALID_FLAGS,
-    pki::{
-        Certificate, Issuer, Side,
-        issue::{self, LEAF_LIFE, Use},
-    },
-    plan::ConditionReason,
+    message::ConditionReason,
+    names::{ACCESS_FINALIZER, Names, Side},
+    observed::pod::INVALID_FLAGS,
+    pki::{Certificate, Issuer, LEAF_LIFE},
 };
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -44,7 +42,7 @@ fn cluster(auth: Value) -> Cluster {
             uid: "u".into(),
             identity: "u".into(),
             secure: true,
-            both: false,
+            accepts_tls_and_plaintext: false,
         },
         spec: serde_json::from_value(json!({ "auth": auth })).unwrap(),
         operator: "root".into(),
@@ -87,10 +85,10 @@ fn object<K: DeserializeOwned>(more: Value) -> K {
 }
 
 /// The user `app` with the role `shop` and a certificate of its own, at rest unless `more` changes it.
-fn with_user(more: Value) -> Seen {
+fn with_user(more: Value) -> ObservedAccess {
     let mut user = json!({ "spec": { "roles": ["shop"], "certificate": {} }, "status": { "login": "Certificate" } });
     merge(&mut user, more);
-    let mut seen = Seen {
+    let mut seen = ObservedAccess {
         now: now(),
         cluster: Some(cluster(json!({}))),
         roles: Vec::new(),
@@ -103,15 +101,15 @@ fn with_user(more: Value) -> Seen {
     seen
 }
 
-fn own(seen: &mut Seen) -> &mut Cluster {
+fn own(seen: &mut ObservedAccess) -> &mut Cluster {
     seen.cluster.as_mut().unwrap()
 }
 
-fn store(seen: &mut Seen) -> &mut Store {
+fn store(seen: &mut ObservedAccess) -> &mut Store {
     own(seen).store.as_mut().unwrap()
 }
 
-fn go_down(seen: &mut Seen) {
+fn go_down(seen: &mut ObservedAccess) {
     own(seen).store = Err(ConditionReason::new("ClusterUnavailable", "down"));
 }
 
@@ -137,11 +135,11 @@ fn words(changes: &[Change]) -> String {
     changes.join("; ")
 }
 
-fn first_user(seen: &Seen) -> String {
+fn first_user(seen: &ObservedAccess) -> String {
     summary(&plan_user(seen, &seen.users[0]))
 }
 
-type Edit = fn(&mut Seen);
+type Edit = fn(&mut ObservedAccess);
 
 #[test]
 fn a_name_is_finalized_recorded_and_released_in_order() {
@@ -320,7 +318,7 @@ fn a_password_is_written_only_when_it_differs() {
         (Some("Certificate"), "", None, recreate),
     ] {
         let mut seen = with_user(user(login, recorded));
-        let password = PasswordSeen {
+        let password = ObservedPassword {
             password: Password("sesame".into()),
             version: "2".into(),
             check,
@@ -380,12 +378,19 @@ fn a_certificate_follows_the_ca_the_name_and_the_time() {
     };
     let (ca, other) = (new_ca(), new_ca());
     let secret = |issuer: &Issuer, name: &str, owner: &str, trusted: &str| {
-        let own = issuer.sign(name, &BTreeSet::new(), Use::Client, now(), LEAF_LIFE);
-        Some(SecretSeen {
+        let own = issue::sign(
+            &issuer,
+            name,
+            &BTreeSet::new(),
+            Use::Client,
+            now(),
+            LEAF_LIFE,
+        );
+        Some(ObservedSecret {
             owners: vec![owner.to_owned()],
             certificate: Certificate::read(&own.unwrap().certificate).pop(),
             trusted: trusted.to_owned(),
-            ..SecretSeen::default()
+            ..ObservedSecret::default()
         })
     };
     let good = || secret(&ca, "app", "app", "bundle");
@@ -520,7 +525,7 @@ fn authentication_is_enabled_only_if_the_operator_stays_root() {
     type Edit = fn(&mut Cluster);
     let same: Edit = |_| {};
     let plain: Edit = |cluster| cluster.names.secure = false;
-    let both: Edit = |cluster| cluster.names.both = true;
+    let both: Edit = |cluster| cluster.names.accepts_tls_and_plaintext = true;
     let named: Edit = |cluster| cluster.operator = "admin".into();
     let admin: Edit = |cluster| {
         cluster.operator = "admin".into();
@@ -546,32 +551,32 @@ fn authentication_is_enabled_only_if_the_operator_stays_root() {
         let mut cluster = cluster(json!({ "enabled": desired }));
         cluster.store.as_mut().unwrap().version.enabled = enabled;
         edit(&mut cluster);
-        let plan = plan_settings(&cluster, &SettingsSeen::default());
+        let plan = plan_settings(&cluster, &ObservedSettings::default());
         assert_eq!((&*words(&plan.changes), reason(&plan)), (changes, expected));
         assert_eq!(plan.step, None);
     }
-    let unmanaged = plan_settings(&cluster(Value::Null), &SettingsSeen::default());
+    let unmanaged = plan_settings(&cluster(Value::Null), &ObservedSettings::default());
     assert_eq!((unmanaged.changes, unmanaged.condition), (Vec::new(), None));
 }
 
-fn with_kubernetes() -> SettingsSeen {
+fn with_kubernetes() -> ObservedSettings {
     let (url, keys) = ("https://kubernetes.test".into(), KEYS.into());
-    SettingsSeen {
+    ObservedSettings {
         kubernetes: Some(Ok(KubernetesIssuer { url, keys })),
-        ..SettingsSeen::default()
+        ..ObservedSettings::default()
     }
 }
 
 /// The ConfigMap that a plan writes, and the issuers in it.
-fn written(plan: &SettingsPlan) -> (MapSeen, Value) {
+fn written(plan: &SettingsPlan) -> (ObservedConfigMap, Value) {
     let Some(Step::WriteMap { files, .. }) = &plan.step else {
         panic!("{plan:?}");
     };
     let listed: Value = serde_json::from_str(&files["issuers.json"]).unwrap();
-    let map = MapSeen {
+    let map = ObservedConfigMap {
         is_own: true,
         files: files.clone(),
-        ..MapSeen::default()
+        ..ObservedConfigMap::default()
     };
     (map, listed["issuers"].clone())
 }
@@ -622,7 +627,7 @@ fn members_keep_their_keys_and_their_config_map_while_they_need_them() {
     let plan = plan_settings(&with, &seen);
     assert_eq!((reason(&plan), plan.step), ((true, "KeysStale"), None));
 
-    seen.pods = vec![PodSeen::default()];
+    seen.pods = vec![ObservedPod::default()];
     assert_eq!(reason(&plan_settings(&with, &seen)), (false, "Applying"));
     (seen.pods[0].mounts, seen.are_sets_updated) = (true, true);
     let step = plan_settings(&with, &seen).step;
@@ -633,7 +638,7 @@ fn members_keep_their_keys_and_their_config_map_while_they_need_them() {
     let step = plan_settings(&without, &seen).step;
     assert!(matches!(step, Some(Step::DeleteMap(_))), "{step:?}");
 
-    seen.map = Some(MapSeen::default());
+    seen.map = Some(ObservedConfigMap::default());
     let plan = plan_settings(&with, &seen);
     assert_eq!(
         (reason(&plan), plan.step),
@@ -644,14 +649,14 @@ fn members_keep_their_keys_and_their_config_map_while_they_need_them() {
 
 #[test]
 fn invalid_limits_leave_the_previous_ones() {
-    let plan = |limits: Value, map: Option<MapSeen>| {
+    let plan = |limits: Value, map: Option<ObservedConfigMap>| {
         let mut cluster = cluster(Value::Null);
         cluster.spec.client_limits = serde_json::from_value(limits).unwrap();
         plan_settings(
             &cluster,
-            &SettingsSeen {
+            &ObservedSettings {
                 map,
-                ..SettingsSeen::default()
+                ..ObservedSettings::default()
             },
         )
     };
@@ -711,4 +716,13 @@ fn a_server_that_lacks_a_flag_is_reported_with_the_field() {
     let stalled = seen.status.condition("Stalled").unwrap();
     assert_eq!(stalled.reason, "FieldRefused");
     assert!(stalled.message.contains("refuses spec.auth"), "{stalled:?}");
+}
+
+/// The plan, with the server's own check of the limits.
+fn plan_settings(cluster: &Cluster, observed: &ObservedSettings) -> SettingsPlan {
+    planner::access::settings::plan_settings(
+        cluster,
+        observed,
+        operator::access::find_unmatchable_limit,
+    )
 }

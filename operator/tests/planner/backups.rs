@@ -2,7 +2,7 @@
 
 use contract::backup::{Problem, Report};
 use crds::status::condition::BACKUP_HEALTHY;
-use operator::{observe::Observed, plan::Step};
+use planner::{observed::Observed, plan::Step};
 use serde_json::{from_value, json};
 
 use super::{

@@ -6,13 +6,14 @@ use std::{
 };
 
 use jiff::{SignedDuration, Timestamp};
-use operator::{
-    observe::{Observed, Target},
+use mtls::issue::{self, Use};
+use planner::{
+    metadata::ObjectVersion,
+    names::Side,
+    observed::Observed,
     pki::{
-        Authority, Certificate, ClientSecret, Issuer, MemberCertificates, Pki, Pod, Port,
-        PresentedCertificates, Side, Step as Certify, Trust,
-        issue::{self, LEAF_LIFE, Use},
-        subject_alt_names,
+        Authority, CaBundles, Certificate, ClientSecret, Issuer, LEAF_LIFE, MemberCertificates,
+        Pki, Pod, Port, PresentedCertificates, step::Step as Certify, subject_alt_names,
     },
     plan::{Facts, Step},
 };
@@ -51,7 +52,7 @@ static LEAVES: LazyLock<BTreeMap<(Side, i64, usize, bool), Certificate>> = LazyL
             let made = *NOW - SignedDuration::from_hours(24 * days);
             let hosts = subject_alt_names(&names(), number, side, "cluster.local", &[]);
             let issuer = &CAS[&side][ca];
-            let minted = issuer.sign("db", &hosts, Use::Member, made, LEAF_LIFE);
+            let minted = issue::sign(&issuer, "db", &hosts, Use::Member, made, LEAF_LIFE);
             let leaf = Certificate::read(&minted.unwrap().certificate).remove(0);
             all.insert((side, number, ca, old), leaf);
         }
@@ -62,7 +63,7 @@ static LEAVES: LazyLock<BTreeMap<(Side, i64, usize, bool), Certificate>> = LazyL
 fn authority(dice: &mut Dice, side: Side) -> Authority {
     let cas = &CAS[&side];
     Authority {
-        target: Target::default(),
+        preconditions: ObjectVersion::default(),
         current: (!dice.rarely()).then(|| cas[0].clone()),
         next: dice.maybe(|_| cas[1].clone()),
         old: dice
@@ -79,7 +80,7 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
     let mut pki = Pki {
         client: authority(dice, Side::Client),
         peer: authority(dice, Side::Peer),
-        asked: dice.maybe(|dice| dice.roll(2).to_string()),
+        rotation_request: dice.maybe(|dice| dice.roll(2).to_string()),
         ..Pki::default()
     };
     let file = |dice: &mut Dice, authority: &Option<Authority>| {
@@ -92,10 +93,10 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
                 .unwrap_or_default()
         }
     };
-    pki.trust = (!dice.rarely()).then(|| Trust {
+    pki.ca_bundles = (!dice.rarely()).then(|| CaBundles {
         client: file(dice, &pki.client),
         peer: file(dice, &pki.peer),
-        ..Trust::default()
+        ..CaBundles::default()
     });
     // Mostly use one CA for all members: few random states would reach the later stages otherwise.
     let (ca, whole) = (dice.pick(&[0, 0, 0, 2]), !dice.rarely());
@@ -115,7 +116,7 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
         };
         pki.members.insert(number, leaves);
     }
-    pki.clients = dice.maybe(|dice| ClientSecret {
+    pki.client_secret = dice.maybe(|dice| ClientSecret {
         certificate: dice.maybe(|_| LEAVES[&(Side::Client, 0, ca, false)].clone()),
         trusted: file(dice, &pki.client),
         since: dice.maybe(|dice| *NOW - SignedDuration::from_mins(dice.pick(&[0, 4, 8, 12_000]))),
@@ -153,8 +154,8 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
         };
         let pod = Pod {
             announced: word(dice),
-            noted: word(dice),
-            shown,
+            confirmed: word(dice),
+            presented: shown,
         };
         pki.pods.insert(*number, pod);
     }
@@ -165,7 +166,7 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
 pub fn in_order(seen: &Observed) -> Pki {
     let authority = |side| {
         Some(Authority {
-            target: Target::default(),
+            preconditions: ObjectVersion::default(),
             current: Some(CAS[&side][0].clone()),
             next: None,
             old: Vec::new(),
@@ -186,13 +187,13 @@ pub fn in_order(seen: &Observed) -> Pki {
     let mut pki = Pki {
         client: authority(Side::Client),
         peer: authority(Side::Peer),
-        trust: Some(Trust {
+        ca_bundles: Some(CaBundles {
             client: bundle(Side::Client),
             peer: bundle(Side::Peer),
-            ..Trust::default()
+            ..CaBundles::default()
         }),
         members: seen.members.keys().map(leaves).collect(),
-        clients: Some(ClientSecret {
+        client_secret: Some(ClientSecret {
             certificate: leaf(Side::Client, 0),
             trusted: bundle(Side::Client),
             ..ClientSecret::default()
@@ -204,8 +205,8 @@ pub fn in_order(seen: &Observed) -> Pki {
         let word = shown.as_ref().map(PresentedCertificates::to_string);
         let pod = Pod {
             announced: word.clone(),
-            noted: word,
-            shown,
+            confirmed: word,
+            presented: shown,
         };
         pki.pods.insert(*number, pod);
     }
@@ -225,11 +226,11 @@ fn check(seen: &Observed, step: &Certify) {
     assert!(!seen.deleting && (seen.foreign.is_empty() || runs(seen)));
     let renews = matches!(
         step,
-        Certify::Publish { .. }
-            | Certify::Certify { .. }
-            | Certify::Tell { .. }
-            | Certify::Note { .. }
-            | Certify::Equip { .. }
+        Certify::WriteCaBundles { .. }
+            | Certify::IssueMemberCertificates { .. }
+            | Certify::AnnounceCertificates { .. }
+            | Certify::RecordLoadedCertificates { .. }
+            | Certify::WriteClientSecret { .. }
     );
     assert!(
         !is_suspended(seen) || renews,
@@ -239,19 +240,19 @@ fn check(seen: &Observed, step: &Certify) {
         let leaves = pki
             .members
             .values()
-            .filter_map(move |leaves| leaves.of(side));
+            .filter_map(move |leaves| leaves.for_side(side));
         leaves
             .map(|leaf| leaf.issuer.clone())
             .collect::<BTreeSet<String>>()
     };
     match step {
-        Certify::Found { side, first, .. } => {
+        Certify::CreateCa { side, first, .. } => {
             let authority = pki.authority(*side);
             let lost = |own: &Authority| own.current.is_none() && own.next.is_none();
             assert!(authority.is_none_or(lost), "an existing CA is recreated");
             assert!(!first || pki.members.is_empty(), "a silent new CA");
         }
-        Certify::Prepare { side, .. } => {
+        Certify::CreateNextCa { side, .. } => {
             let authority = pki.authority(*side).unwrap();
             let leaked = |issuer: &Issuer| pki.leaked.contains(&issuer.certificate.name);
             if authority.next.as_ref().is_some_and(leaked) {
@@ -259,23 +260,23 @@ fn check(seen: &Observed, step: &Certify) {
             }
             let current = authority.current.as_ref().unwrap();
             assert!(authority.next.is_none());
-            let asked = pki.asked != authority.handled_request || leaked(current);
+            let asked = pki.rotation_request != authority.handled_request || leaked(current);
             let late = current.certificate.urgent_renewal() <= seen.now;
             assert!(
                 asked || late || seen.maintenance.is_allowed(),
                 "it could wait"
             );
         }
-        Certify::Switch { side, .. } => {
+        Certify::SwitchToNextCa { side, .. } => {
             let authority = pki.authority(*side).unwrap();
             assert!(authority.next.is_some());
-            let trust = pki.trust.as_ref().unwrap();
-            assert_eq!(trust.of(*side), authority.bundle());
+            let trust = pki.ca_bundles.as_ref().unwrap();
+            assert_eq!(trust.for_side(*side), authority.bundle());
             let believes = |number: i64| {
-                let shown = pki.pods.get(&number).and_then(|pod| pod.shown.as_ref());
-                shown.is_some_and(|shown| shown.of(*side).bundle == trust.sha256(*side))
+                let shown = pki.pods.get(&number).and_then(|pod| pod.presented.as_ref());
+                shown.is_some_and(|shown| shown.for_side(*side).bundle == trust.sha256(*side))
             };
-            let mut listed = seen.list.iter().flatten();
+            let mut listed = seen.member_list.iter().flatten();
             assert!(
                 authority.current.is_none()
                     || listed.all(|member| believes(facts.member_number(member).unwrap())),
@@ -284,11 +285,12 @@ fn check(seen: &Observed, step: &Certify) {
             let leaves = pki.members.values();
             let mut shown = leaves.filter_map(|leaves| leaves.client.as_ref());
             let expired = shown.any(|own| own.until <= seen.now);
-            let clients = pki.clients.as_ref().filter(|_| *side == Side::Client);
+            let clients = pki.client_secret.as_ref().filter(|_| *side == Side::Client);
             assert!(
                 expired
-                    || clients
-                        .is_none_or(|clients| clients.have_loaded(&authority.bundle(), seen.now)),
+                    || clients.is_none_or(
+                        |clients| clients.has_been_loaded(&authority.bundle(), seen.now)
+                    ),
                 "clients do not know it yet"
             );
             let next = &authority.next.as_ref().unwrap().certificate.name;
@@ -302,21 +304,21 @@ fn check(seen: &Observed, step: &Certify) {
                 "clients may have read ca.crt before it was in there"
             );
         }
-        Certify::Forget { side, .. } => {
+        Certify::RemoveOldCas { side, .. } => {
             let current = pki.authority(*side).unwrap().current.as_ref().unwrap();
             let own = BTreeSet::from([current.certificate.name.clone()]);
             assert!(issuers(*side).is_subset(&own), "some of it is in use");
         }
-        Certify::Certify { member, .. } => {
+        Certify::IssueMemberCertificates { member, .. } => {
             let signs = |side: &Side| pki.can_certify(*side, *member);
-            let kept = |side: &Side| pki.members[member].of(*side).is_some();
+            let kept = |side: &Side| pki.members[member].for_side(*side).is_some();
             assert!(Side::ALL.iter().any(signs), "for nothing");
             assert!(Side::ALL.iter().all(|side| signs(side) || kept(side)));
         }
-        Certify::Discard { name, .. } if *name == names().caller_secret() => {
-            assert!(!pki.given.contains_key(&Side::Client));
+        Certify::DeleteSecret { name, .. } if *name == names().operator_secret() => {
+            assert!(!pki.external.contains_key(&Side::Client));
         }
-        Certify::Discard { name, .. } => {
+        Certify::DeleteSecret { name, .. } => {
             let number = names().number_of_certificates(name).unwrap();
             assert!(!facts.has_objects(number) && facts.list_entry(number).is_none());
         }
@@ -333,7 +335,10 @@ fn certificates_from_a_clock_that_was_ahead_are_reissued() {
     seen.pki = in_order(&seen);
     let is_certified = |seen: &Observed| {
         let (_, step) = settled(seen.clone());
-        !matches!(step, Step::Certificates(Certify::Certify { .. }))
+        !matches!(
+            step,
+            Step::Certificates(Certify::IssueMemberCertificates { .. })
+        )
     };
     assert!(is_certified(&seen));
     seen.now = *NOW - SignedDuration::from_hours(48);
@@ -354,8 +359,8 @@ fn members_keep_certificates_of_a_ca_that_signs_no_longer_while_clients_may_need
         own.old = vec![CAS[&Side::Client][0].certificate.clone()];
         own.current = Some(CAS[&Side::Client][1].clone());
         let bundle = own.bundle();
-        pki.trust.as_mut().unwrap().client.clone_from(&bundle);
-        let clients = pki.clients.as_mut().unwrap();
+        pki.ca_bundles.as_mut().unwrap().client.clone_from(&bundle);
+        let clients = pki.client_secret.as_mut().unwrap();
         clients.trusted = bundle;
         clients.since = Some(*NOW - SignedDuration::from_hours(24 * days));
         let renewed = LEAVES[&(Side::Client, 0, 1, false)].clone();
@@ -368,14 +373,17 @@ fn members_keep_certificates_of_a_ca_that_signs_no_longer_while_clients_may_need
                 *number,
                 Pod {
                     announced,
-                    noted,
-                    shown,
+                    confirmed: noted,
+                    presented: shown,
                 },
             );
         }
         edit(pki);
         let (_, step) = settled(seen);
-        matches!(step, Step::Certificates(Certify::Certify { .. }))
+        matches!(
+            step,
+            Step::Certificates(Certify::IssueMemberCertificates { .. })
+        )
     };
     assert!(!certified(6, |_| {}));
     assert!(certified(7, |_| {}));

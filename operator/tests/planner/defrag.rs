@@ -9,40 +9,44 @@ use crds::{
 };
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::Time};
-use operator::{
+use planner::{
     etcd::{Member, StatusReport},
+    metadata::ObjectVersion,
     names,
-    observe::{MemberSeen, Observed, PodSeen, RecordSeen, Set, Target, Volume},
-    plan::{Facts, Step},
-    report::all_ready,
+    observed::{
+        Observed,
+        member::{ObservedMember, ObservedRecord, ObservedStatefulSet, Volume},
+        pod::ObservedPod,
+    },
+    plan::{Facts, Step, report::are_all_ready},
 };
 
 use crate::planner::picture::{Dice, healthy_cluster, names as own};
 
 /// A healthy voter.
-fn healthy_voter(dice: &mut Dice, seen: &Observed, number: i64, leader: u64) -> MemberSeen {
-    let target = Target {
+fn healthy_voter(dice: &mut Dice, seen: &Observed, number: i64, leader: u64) -> ObservedMember {
+    let target = ObjectVersion {
         uid: "u".into(),
         resource_version: "7".into(),
     };
     let free = u64::from(dice.roll(4)) << 28;
     let last = SignedDuration::from_secs(i64::from(dice.roll(3)) * 45);
-    MemberSeen {
-        set: Some(Set {
-            target: target.clone(),
-            made: seen.template.clone(),
+    ObservedMember {
+        set: Some(ObservedStatefulSet {
+            preconditions: target.clone(),
+            template: seen.template.clone(),
             serving: true,
-            ..Set::default()
+            ..ObservedStatefulSet::default()
         }),
         volume: Some(Volume {
-            target: target.clone(),
+            preconditions: target.clone(),
             cluster_id: Some("a".into()),
-            asked: 8 << 30,
+            requested_bytes: 8 << 30,
             defragmented: dice.maybe(|_| seen.now - last),
             ..Volume::default()
         }),
-        record: Some(RecordSeen {
-            target: target.clone(),
+        record: Some(ObservedRecord {
+            preconditions: target.clone(),
             record: Some(Record {
                 record_id: "r".into(),
                 cluster_uid: "own".into(),
@@ -54,17 +58,17 @@ fn healthy_voter(dice: &mut Dice, seen: &Observed, number: i64, leader: u64) -> 
             }),
             volume_uid: None,
         }),
-        pod: Some(PodSeen {
-            target,
+        pod: Some(ObservedPod {
+            preconditions: target,
             ip: Some("10.0.0.1".into()),
-            made: seen.template.clone(),
+            template: seen.template.clone(),
             running: true,
             ready: true,
             record: Some("r".into()),
             serving: true,
-            ..PodSeen::default()
+            ..ObservedPod::default()
         }),
-        answer: Some(Ok(StatusReport {
+        response: Some(Ok(StatusReport {
             cluster_id: 0xa,
             leader,
             db_size: (1 << 30) + free,
@@ -91,7 +95,7 @@ pub fn make_scenario(dice: &mut Dice, seen: &mut Observed) {
         peer_urls: vec![own().peer_url(number)],
         learner: false,
     };
-    seen.list = Some((0..count).map(line).collect());
+    seen.member_list = Some((0..count).map(line).collect());
     (seen.retired, seen.foreign) = (BTreeMap::new(), Vec::new());
     seen.alarms.clear();
     seen.replace.clear();
@@ -176,7 +180,7 @@ pub fn is_under_way(seen: &Observed) -> bool {
 /// Checks that members are defragmented one at a time, only while all are healthy, and never as the leader of other
 /// voters.
 pub fn check(seen: &Observed, facts: &Facts<'_>, step: &Step) {
-    assert!(is_under_way(seen) && all_ready(facts), "{step:?}");
+    assert!(is_under_way(seen) && are_all_ready(facts), "{step:?}");
     let operation = seen.status.operation.as_ref().unwrap();
     let run = seen.status.defrag.as_ref().unwrap().run.as_ref().unwrap();
     let limit = SignedDuration::from_hours(3);
@@ -195,7 +199,7 @@ pub fn check(seen: &Observed, facts: &Facts<'_>, step: &Step) {
             assert!(facts.is_leader(*member) && facts.member_number(transferee) != Some(*member));
             // The leader is defragmented last.
             let others = seen.members.iter().filter(|(number, _)| *number != member);
-            let waits = |other: &MemberSeen| {
+            let waits = |other: &ObservedMember| {
                 let last = other.volume.as_ref().unwrap().defragmented;
                 last.is_none_or(|last| last < run.started_at.0)
             };

@@ -10,14 +10,16 @@ use crds::{
 };
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use operator::{
+use planner::{
     Settings,
     desired::TemplateId,
     etcd::{Alarm, AlarmKind, Hash, Member, StatusReport},
+    metadata::ObjectVersion,
     names::Names,
-    observe::{
-        Budget, DISK_FAILED, DeferredStep, Failure, Foreign, MemberSeen, NodeSeen, Observed,
-        PodSeen, Policy, RecordSeen, Set, Target, Volume,
+    observed::{
+        Budget, DeferredStep, Failure, Foreign, Observed, ObservedNode, Policy,
+        member::{ObservedMember, ObservedRecord, ObservedStatefulSet, Volume},
+        pod::{DISK_FAILED, ObservedPod},
     },
     pki::Pki,
     plan::{Step, plan, quorum},
@@ -59,8 +61,8 @@ pub fn id(dice: &mut Dice) -> u64 {
     if dice.rarely() { 0xb } else { 0xa }
 }
 
-pub fn target(dice: &mut Dice, what: &str) -> Target {
-    Target {
+pub fn target(dice: &mut Dice, what: &str) -> ObjectVersion {
+    ObjectVersion {
         uid: format!("{what}-{}", dice.roll(2)),
         resource_version: "7".into(),
     }
@@ -73,18 +75,18 @@ pub fn names() -> Names {
         uid: "own".into(),
         identity: "own".into(),
         secure: false,
-        both: false,
+        accepts_tls_and_plaintext: false,
     }
 }
 
 /// The settings that an object was created from. `older` has the current spec, but a different operator created it.
 pub fn made(spec: &str) -> TemplateId {
     TemplateId {
-        spec: spec.replace("older", "same"),
-        whole: spec.into(),
+        spec_hash: spec.replace("older", "same"),
+        full_hash: spec.into(),
         version: "0.1.0".into(),
         restart: None,
-        cover: None,
+        tls_mode: None,
     }
 }
 
@@ -132,7 +134,7 @@ pub fn answer(dice: &mut Dice) -> Result<StatusReport, String> {
 }
 
 /// A member at some stage of its creation, or in an arbitrary state.
-pub fn member(dice: &mut Dice, number: i64) -> MemberSeen {
+pub fn member(dice: &mut Dice, number: i64) -> ObservedMember {
     let mut seen = anything(dice, number);
     let stage = dice.roll(7);
     if stage == 6 {
@@ -140,7 +142,7 @@ pub fn member(dice: &mut Dice, number: i64) -> MemberSeen {
     }
     let mut said = record(dice, number);
     let pod = seen.pod.get_or_insert_default();
-    pod.target.uid = "pod-0".into();
+    pod.preconditions.uid = "pod-0".into();
     pod.ip = Some("10.0.0.1".into());
     pod.refused = None;
     pod.deleting = false;
@@ -157,14 +159,14 @@ pub fn member(dice: &mut Dice, number: i64) -> MemberSeen {
         pod.record = Some(said.record_id.clone());
     }
     let volume = seen.volume.get_or_insert_default();
-    volume.target.uid = "volume-0".into();
+    volume.preconditions.uid = "volume-0".into();
     volume.deleting = false;
     if stage <= 3 && !dice.rarely() {
         volume.cluster_id = None;
     }
     let set = seen.set.get_or_insert_default();
     set.deleting = false;
-    set.made = made("same");
+    set.template = made("same");
     set.stopped = false;
     if stage >= 4 && !dice.rarely() {
         set.serving = true;
@@ -177,23 +179,23 @@ pub fn member(dice: &mut Dice, number: i64) -> MemberSeen {
         _ => {}
     }
     if stage >= 4 {
-        seen.answer = Some(answer(dice));
+        seen.response = Some(answer(dice));
     } else if !dice.rarely() {
-        seen.answer = None;
+        seen.response = None;
     }
-    seen.record = Some(RecordSeen {
-        target: target(dice, "record"),
+    seen.record = Some(ObservedRecord {
+        preconditions: target(dice, "record"),
         record: Some(said),
         volume_uid: dice.maybe(|_| "volume-0".to_owned()),
     });
     seen
 }
 
-fn anything(dice: &mut Dice, number: i64) -> MemberSeen {
-    MemberSeen {
-        set: dice.maybe(|dice| Set {
-            target: target(dice, "set"),
-            made: made(dice.pick(&["same", "older", "other"])),
+fn anything(dice: &mut Dice, number: i64) -> ObservedMember {
+    ObservedMember {
+        set: dice.maybe(|dice| ObservedStatefulSet {
+            preconditions: target(dice, "set"),
+            template: made(dice.pick(&["same", "older", "other"])),
             quota: dice.rarely().then_some(4 << 30),
             serving: dice.yes(),
             stopped: dice.rarely(),
@@ -201,18 +203,18 @@ fn anything(dice: &mut Dice, number: i64) -> MemberSeen {
             deleting: dice.roll(8) == 7,
         }),
         volume: dice.maybe(|dice| Volume {
-            target: target(dice, "volume"),
+            preconditions: target(dice, "volume"),
             cluster_id: dice.maybe(|dice| format!("{:x}", id(dice))),
             owned: dice.rarely(),
-            asked: dice.pick(&[8 << 30, 4 << 30]),
+            requested_bytes: dice.pick(&[8 << 30, 4 << 30]),
             size: dice.pick(&[None, Some(8 << 30), Some(16 << 30)]),
             capacity: dice.maybe(|_| 4 << 30),
-            grown: dice.maybe(|dice| ago(dice.roll(20).into())),
+            expanded_at: dice.maybe(|dice| ago(dice.roll(20).into())),
             resizing: None,
             class: dice.maybe(|_| "standard".to_owned()),
-            named: None,
+            spec_class: None,
             pending: dice.rarely(),
-            cover: None,
+            tls_mode: None,
             deleting: dice.roll(8) == 7,
             lost: dice.rarely(),
             retired_by: None,
@@ -220,24 +222,24 @@ fn anything(dice: &mut Dice, number: i64) -> MemberSeen {
             defragmented: None,
             wal: None,
         }),
-        record: dice.maybe(|dice| RecordSeen {
-            target: target(dice, "record"),
+        record: dice.maybe(|dice| ObservedRecord {
+            preconditions: target(dice, "record"),
             record: Some(record(dice, number)).filter(|_| dice.roll(8) != 7),
             volume_uid: dice.maybe(|dice| format!("volume-{}", dice.roll(2))),
         }),
-        pod: dice.maybe(|dice| PodSeen {
-            target: target(dice, "pod"),
+        pod: dice.maybe(|dice| ObservedPod {
+            preconditions: target(dice, "pod"),
             node: dice.maybe(|dice| format!("node-{}", dice.roll(2))),
             ip: Some("10.0.0.1".into()),
             created: dice.maybe(|dice| ago(dice.roll(20).into())),
             running: dice.yes(),
             ready: dice.yes(),
             since: dice.maybe(|dice| ago(dice.roll(10).into())),
-            unheard: false,
-            made: made(dice.pick(&["same", "older", "other"])),
-            made_since: dice.maybe(|dice| ago(dice.roll(10).into())),
+            was_ready_before_node_loss: false,
+            template: made(dice.pick(&["same", "older", "other"])),
+            template_updated_at: dice.maybe(|dice| ago(dice.roll(10).into())),
             deleting: dice.roll(8) == 7,
-            ends_at: None,
+            deletion_deadline: None,
             record: dice.maybe(|dice| format!("r-{}", dice.roll(2))),
             serving: dice.yes(),
             refused: Some(Termination {
@@ -246,11 +248,11 @@ fn anything(dice: &mut Dice, number: i64) -> MemberSeen {
                 exit_code: 64,
             })
             .filter(|_| dice.roll(8) == 7),
-            trouble: dice.maybe(|_| "not scheduled".to_owned()),
-            last_end: None,
-            unprepared: None,
+            problem: dice.maybe(|_| "not scheduled".to_owned()),
+            last_termination: None,
+            sandbox_not_ready_since: None,
         }),
-        answer: dice.maybe(answer),
+        response: dice.maybe(answer),
         pod_missing_since: None,
     }
 }
@@ -263,7 +265,7 @@ pub fn ago(minutes: i64) -> Timestamp {
 pub fn retired(dice: &mut Dice) -> Volume {
     let now = ago(0);
     Volume {
-        target: target(dice, "volume"),
+        preconditions: target(dice, "volume"),
         cluster_id: dice.maybe(|dice| format!("{:x}", id(dice))),
         deleting: dice.rarely(),
         retired_by: Some(
@@ -275,9 +277,9 @@ pub fn retired(dice: &mut Dice) -> Volume {
     }
 }
 
-pub fn node(dice: &mut Dice) -> NodeSeen {
+pub fn node(dice: &mut Dice) -> ObservedNode {
     let gone = dice.rarely();
-    NodeSeen {
+    ObservedNode {
         gone,
         ready: !gone && dice.roll(4) != 3,
         since: dice.maybe(|dice| ago(dice.roll(20).into())),
@@ -420,7 +422,7 @@ pub fn picture(choices: Vec<u8>) -> Observed {
             releases: RELEASES,
             cluster_domain: "cluster.local".into(),
             namespace: "cairn-system".into(),
-            everywhere: true,
+            watches_all_namespaces: true,
         },
         template: made("same"),
         fenced: if dice.rarely() {
@@ -452,21 +454,21 @@ pub fn picture(choices: Vec<u8>) -> Observed {
         },
         budget: dice.maybe(|dice| Budget {
             min_available: dice.pick(&[1, 2, 2, 3]),
-            intact: !dice.rarely(),
-            target: target(dice, "budget"),
+            is_up_to_date: !dice.rarely(),
+            preconditions: target(dice, "budget"),
         }),
         network_policy: if dice.rarely() {
             dice.maybe(|dice| Policy {
-                intact: false,
-                target: target(dice, "policy"),
+                is_up_to_date: false,
+                preconditions: target(dice, "policy"),
             })
         } else {
             Some(Policy {
-                intact: true,
-                target: Target::default(),
+                is_up_to_date: true,
+                preconditions: ObjectVersion::default(),
             })
         },
-        list,
+        member_list: list,
         retired: if dice.rarely() {
             BTreeMap::from([(7, retired(dice))])
         } else {
@@ -488,9 +490,9 @@ pub fn picture(choices: Vec<u8>) -> Observed {
         hashes: (0..4)
             .filter_map(|number| Some((number, dice.maybe(hash)?)))
             .collect(),
-        hashing: dice.rarely(),
+        is_hashing: dice.rarely(),
         compacted: dice.maybe(Dice::yes),
-        classes: BTreeMap::from([("standard".to_owned(), dice.yes())]),
+        expandable_classes: BTreeMap::from([("standard".to_owned(), dice.yes())]),
         pki: Pki::default(),
         failure: dice.maybe(|_| Failure {
             step: "Hold".into(),
@@ -514,7 +516,7 @@ pub fn picture(choices: Vec<u8>) -> Observed {
         },
         last_seen: None,
         relabel: None,
-        authenticates: Some(false),
+        is_auth_enabled: Some(false),
     };
     if dice.roll(8) == 7 {
         defrag::make_scenario(dice, &mut seen);
@@ -531,7 +533,7 @@ pub fn picture(choices: Vec<u8>) -> Observed {
             member.pod.iter_mut().for_each(|pod| pod.serving = false);
         }
         for member in seen.members.values_mut() {
-            if let Some(Ok(answer)) = &mut member.answer {
+            if let Some(Ok(answer)) = &mut member.response {
                 answer.leader = u64::try_from(number).unwrap() + 1;
             }
         }
@@ -547,10 +549,10 @@ pub fn picture(choices: Vec<u8>) -> Observed {
         operation.partner = operation
             .partner
             .filter(|partner| *partner != operation.member && known(partner));
-        let up = |member: &mut MemberSeen| {
+        let up = |member: &mut ObservedMember| {
             let pod = member.pod.as_mut()?;
             pod.running = true;
-            (pod.refused, pod.trouble, pod.made) = (None, None, made("same"));
+            (pod.refused, pod.problem, pod.template) = (None, None, made("same"));
             let answer = StatusReport {
                 cluster_id: 0xa,
                 leader: 1,
@@ -558,7 +560,7 @@ pub fn picture(choices: Vec<u8>) -> Observed {
                 db_quota: 2 << 30,
                 ..StatusReport::default()
             };
-            member.answer = Some(Ok(answer));
+            member.response = Some(Ok(answer));
             Some(())
         };
         let numbers: Vec<i64> = operation.members().collect();
@@ -570,7 +572,7 @@ pub fn picture(choices: Vec<u8>) -> Observed {
         seen.nodes.clear();
         // Sometimes the joining members have caught up and wait for their promotion.
         if dice.yes() {
-            for line in seen.list.iter_mut().flatten() {
+            for line in seen.member_list.iter_mut().flatten() {
                 let number = i64::try_from(line.id).unwrap() - 1;
                 line.name = names().member(number);
                 line.learner = numbers.contains(&number);
@@ -590,11 +592,11 @@ pub fn picture(choices: Vec<u8>) -> Observed {
                 }
                 if let Some(set) = &mut member.set {
                     (set.serving, set.stopped, set.deleting) = (true, false, false);
-                    set.made = made("same");
+                    set.template = made("same");
                 }
                 if let Some(volume) = &mut member.volume {
                     (volume.cluster_id, volume.deleting) = (Some("a".into()), false);
-                    (volume.owned, volume.asked) = (false, 8 << 30);
+                    (volume.owned, volume.requested_bytes) = (false, 8 << 30);
                 }
             }
             seen.status.cluster_id = Some("a".into());
@@ -602,8 +604,8 @@ pub fn picture(choices: Vec<u8>) -> Observed {
             seen.spec.version = None;
             (seen.peer_service, seen.client_service) = (Some(true), Some(true));
             seen.network_policy = Some(Policy {
-                intact: true,
-                target: Target::default(),
+                is_up_to_date: true,
+                preconditions: ObjectVersion::default(),
             });
             seen.spec.network_policy.enabled = true;
         }
@@ -612,9 +614,11 @@ pub fn picture(choices: Vec<u8>) -> Observed {
             let number = i64::try_from(line.id).unwrap() - 1;
             members
                 .get(&number)
-                .is_some_and(|member| member.answer.is_some())
+                .is_some_and(|member| member.response.is_some())
         };
-        seen.list.iter_mut().for_each(|list| list.retain(is_up));
+        seen.member_list
+            .iter_mut()
+            .for_each(|list| list.retain(is_up));
     }
     match dice.roll(8) {
         6 | 7 => {
@@ -633,8 +637,8 @@ pub fn picture(choices: Vec<u8>) -> Observed {
     if !dice.rarely() {
         let intact = |min_available| Budget {
             min_available,
-            intact: true,
-            target: Target::default(),
+            is_up_to_date: true,
+            preconditions: ObjectVersion::default(),
         };
         let mut look = seen.clone();
         for _ in 0..6 {
@@ -656,7 +660,7 @@ pub fn note_covers(seen: &mut Observed) {
     let cover = seen.names.tls_mode();
     let volumes = seen.members.values_mut();
     let volumes = volumes.filter_map(|member| member.volume.as_mut());
-    volumes.for_each(|volume| volume.cover = Some(cover));
+    volumes.for_each(|volume| volume.tls_mode = Some(cover));
 }
 
 /// Makes all members healthy. Some were created from an older spec.
@@ -683,18 +687,18 @@ pub fn make_healthy_with_update(dice: &mut Dice, seen: &mut Observed) {
         said.member_pod_uid = None;
         let volume = member.volume.get_or_insert_default();
         (volume.deleting, volume.cluster_id) = (false, Some("a".into()));
-        (volume.owned, volume.asked) = (false, 8 << 30);
+        (volume.owned, volume.requested_bytes) = (false, 8 << 30);
         let set = member.set.get_or_insert_default();
         (set.deleting, set.serving, set.stopped) = (false, true, false);
-        set.made = made(dice.pick(&["same", "older", "other"]));
+        set.template = made(dice.pick(&["same", "older", "other"]));
         let pod = member.pod.get_or_insert_default();
         pod.ip = Some("10.0.0.1".into());
         pod.record = Some(said.record_id.clone());
         (pod.running, pod.ready, pod.serving, pod.deleting) = (true, true, true, false);
-        (pod.refused, pod.trouble) = (None, None);
-        pod.made = made(dice.pick(&["same", "older", "other"]));
+        (pod.refused, pod.problem) = (None, None);
+        pod.template = made(dice.pick(&["same", "older", "other"]));
         let id = u64::try_from(*number).unwrap() + 1;
-        member.answer = Some(Ok(StatusReport {
+        member.response = Some(Ok(StatusReport {
             cluster_id: 0xa,
             member_id: id,
             leader,
@@ -709,7 +713,7 @@ pub fn make_healthy_with_update(dice: &mut Dice, seen: &mut Observed) {
         }));
         if dice.rarely() {
             pod.ready = false;
-            member.answer = Some(Err("cannot connect".into()));
+            member.response = Some(Err("cannot connect".into()));
         }
         list.push(Member {
             id,
@@ -718,7 +722,7 @@ pub fn make_healthy_with_update(dice: &mut Dice, seen: &mut Observed) {
             learner: false,
         });
     }
-    seen.list = Some(list);
+    seen.member_list = Some(list);
 }
 
 /// Makes all members healthy, and lets the newest join: up to two more, or one replacement. They wait to be added, are
@@ -756,15 +760,15 @@ fn make_healthy_with_join(dice: &mut Dice, seen: &mut Observed) {
         let joins = joining.contains(number);
         let learner = joins && coming != "votes";
         let (set, pod) = (member.set.as_mut().unwrap(), member.pod.as_mut().unwrap());
-        (set.made, pod.made) = (made("same"), made("same"));
+        (set.template, pod.template) = (made("same"), made("same"));
         (set.serving, pod.serving) = (!learner, !joins);
         if joins && coming == "waits" {
             let said = member.record.as_mut().and_then(|own| own.record.as_mut());
             said.unwrap().action = Action::Hold;
             member.volume.as_mut().unwrap().cluster_id = None;
-            member.answer = None;
+            member.response = None;
         }
-        if let Some(Ok(answer)) = &mut member.answer {
+        if let Some(Ok(answer)) = &mut member.response {
             answer.leader = u64::try_from(voters[0]).unwrap() + 1;
             answer.learner = learner;
             if learner && dice.rarely() {
@@ -773,7 +777,7 @@ fn make_healthy_with_join(dice: &mut Dice, seen: &mut Observed) {
         }
     }
     let joins = |line: &Member| joining.contains(&(i64::try_from(line.id).unwrap() - 1));
-    let list = seen.list.as_mut().unwrap();
+    let list = seen.member_list.as_mut().unwrap();
     list.retain(|line| coming != "waits" || !joins(line));
     for line in list {
         line.learner = coming == "learns" && joins(line);
@@ -785,18 +789,18 @@ pub fn healthy_cluster(count: i64) -> Observed {
     let mut seen = picture(Vec::new());
     let dice = &mut Dice(Vec::new().into_iter());
     for number in 0..count {
-        let record = Some(RecordSeen::default());
-        let member = MemberSeen {
+        let record = Some(ObservedRecord::default());
+        let member = ObservedMember {
             record,
-            ..MemberSeen::default()
+            ..ObservedMember::default()
         };
         seen.members.insert(number, member);
     }
     make_healthy_with_update(dice, &mut seen);
     seen.budget = Some(Budget {
         min_available: i32::try_from(quorum(seen.members.len())).unwrap(),
-        intact: true,
-        target: Target::default(),
+        is_up_to_date: true,
+        preconditions: ObjectVersion::default(),
     });
     note_covers(&mut seen);
     seen

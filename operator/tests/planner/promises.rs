@@ -3,9 +3,13 @@
 use contract::{Action, Record};
 use crds::{cluster::RetainPolicy, status::OperationType};
 use jiff::SignedDuration;
-use operator::{
+use planner::{
     etcd::AlarmKind,
-    observe::{DISK_FAILED, FOREIGN_DATA, MemberSeen, Observed},
+    observed::{
+        Observed,
+        member::ObservedMember,
+        pod::{DISK_FAILED, FOREIGN_DATA},
+    },
     plan::{Facts, Step, quorum},
 };
 
@@ -15,7 +19,7 @@ use crate::planner::{defrag, picture::picture, recover, settled};
 const QUOTA: u64 = 2 << 30;
 
 /// Whether a member may have had a pod.
-fn may_have_run(member: &MemberSeen) -> bool {
+fn may_have_run(member: &ObservedMember) -> bool {
     let said = member.bootstrap_record();
     let begun = said.is_some_and(|said| said.action != Action::Hold);
     begun || member.set.is_some() || member.pod.is_some()
@@ -123,7 +127,7 @@ pub fn check(choices: Vec<u8>) {
             });
             let recovers = recovers || (leaves && *stopped);
             // A fenced member may be needed for the quorum.
-            let needed = !*stopped && seen.list.is_none() && seen.fenced.contains(member);
+            let needed = !*stopped && seen.member_list.is_none() && seen.fenced.contains(member);
             assert!(recovers || needed || *stopped == seen.should_stop(*member));
             if *stopped && !seen.spec.hibernated && facts.is_voter(*member) {
                 let healthy = facts.healthy_voters() - usize::from(facts.is_healthy(*member));
@@ -140,10 +144,10 @@ fn check_joining(seen: &Observed, facts: &Facts<'_>, number: i64) {
     let operation = seen.status.operation.as_ref().expect("an operation");
     assert!(operation.joining_members().any(|member| member == number));
     if operation.r#type == OperationType::Replace {
-        assert!(facts.others_healthy(operation.member) && facts.may_add());
+        assert!(facts.others_healthy(operation.member) && facts.can_add_member());
         assert!(facts.is_voter(operation.member) && facts.voters.len() <= facts.desired_voters());
     } else {
-        let free = facts.voters.len().is_multiple_of(2) && facts.may_add();
+        let free = facts.voters.len().is_multiple_of(2) && facts.can_add_member();
         assert!(
             free || facts.all_voters_healthy(),
             "while a voter is unhealthy"
@@ -183,7 +187,7 @@ fn check_restart(seen: &Observed, facts: &Facts<'_>, step: &Step) {
             let mut sets = seen.members.values().filter_map(|own| own.set.as_ref());
             let lowered = sets.any(|set| set.quota.is_some_and(|quota| quota > QUOTA));
             let answers = seen.members.values();
-            let mut answers = answers.filter_map(|own| own.answer.as_ref()?.as_ref().ok());
+            let mut answers = answers.filter_map(|own| own.response.as_ref()?.as_ref().ok());
             let full = answers.any(|answer| answer.db_size >= QUOTA);
             assert!(!lowered || !full, "it would end all writes");
         }
@@ -195,16 +199,16 @@ fn check_restart(seen: &Observed, facts: &Facts<'_>, step: &Step) {
         }
         Step::EvictPod { member, .. } => {
             let own = &seen.members[member];
-            assert_eq!(own.set.as_ref().unwrap().made, seen.template);
-            let pod = &own.pod.as_ref().unwrap().made;
+            assert_eq!(own.set.as_ref().unwrap().template, seen.template);
+            let pod = &own.pod.as_ref().unwrap().template;
             assert_ne!(*pod, seen.template, "for nothing");
-            let asked = pod.spec != seen.template.spec || seen.spec.tls.enabled.is_some();
+            let asked = pod.spec != seen.template.spec_hash || seen.spec.tls.enabled.is_some();
             assert!(
                 asked || seen.maintenance.open == Some(true),
                 "no user requested it"
             );
             if !facts.is_responding(*member) {
-                let alone = seen.list.is_none() && seen.members.len() == 1;
+                let alone = seen.member_list.is_none() && seen.members.len() == 1;
                 assert!(alone || facts.can_pause(*member), "the quorum is lost");
                 return;
             }
@@ -228,14 +232,14 @@ fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
     let leaves = |number: i64| {
         let operation = seen.status.operation.as_ref().expect("an operation");
         assert!(operation.r#type.removes_member() && operation.member == number);
-        assert!(seen.list.is_some(), "without asking etcd");
+        assert!(seen.member_list.is_some(), "without asking etcd");
         true
     };
     // A member whose PVC is still Pending is recreated.
     let empty = |number: &i64| {
         let own = seen.members.get(number);
         let held = own
-            .and_then(MemberSeen::bootstrap_record)
+            .and_then(ObservedMember::bootstrap_record)
             .map(|said| said.action)
             == Some(Action::Hold);
         let pending = own
@@ -331,7 +335,7 @@ fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
                                 let answer = seen
                                     .members
                                     .get(&number)
-                                    .and_then(|own| own.answer.as_ref());
+                                    .and_then(|own| own.response.as_ref());
                                 let answer = answer.and_then(|answer| answer.as_ref().ok());
                                 answer
                                     .is_none_or(|answer| answer.db_size < answer.db_quota / 10 * 9)
@@ -386,13 +390,13 @@ fn check_record(
             assert_eq!(seen.members.len(), 1, "founded beside other members");
             let volume = member.volume.as_ref().unwrap();
             assert_eq!(volume.cluster_id, None);
-            assert_eq!(volume_uid, Some(volume.target.uid.as_str()));
+            assert_eq!(volume_uid, Some(volume.preconditions.uid.as_str()));
             let before = member
                 .record
                 .as_ref()
                 .and_then(|written| written.volume_uid.clone());
             assert!(
-                before.is_none_or(|before| before == volume.target.uid),
+                before.is_none_or(|before| before == volume.preconditions.uid),
                 "for another disk"
             );
             let said = member.bootstrap_record().unwrap().action;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use contract::Action;
 use crds::status::OperationType;
-use operator::{
+use planner::{
     names::RECOVER,
-    observe::{MemberSeen, Observed},
+    observed::{Observed, member::ObservedMember},
     plan::Facts,
 };
 
@@ -14,7 +14,7 @@ use crate::planner::picture::{Dice, made, names, record};
 
 /// Removes the quorum and sets a recovery annotation, which is mostly valid.
 pub fn make_scenario(dice: &mut Dice, seen: &mut Observed) {
-    seen.list = None;
+    seen.member_list = None;
     seen.alarms.clear();
     seen.foreign.clear();
     (seen.deleting, seen.spec.paused, seen.spec.hibernated) = (false, false, false);
@@ -39,16 +39,16 @@ pub fn make_scenario(dice: &mut Dice, seen: &mut Observed) {
         volume.cluster_id = Some("a".into());
         volume.deleting = dice.rarely();
         let set = member.set.get_or_insert_default();
-        (set.deleting, set.made) = (false, made("same"));
+        (set.deleting, set.template) = (false, made("same"));
         set.serving = dice.rarely();
         set.stopped = !dice.rarely();
         set.idle = set.stopped && !dice.rarely();
-        member.answer = None;
+        member.response = None;
         member.pod = member.pod.filter(|_| dice.roll(4) == 3);
         if let Some(pod) = &mut member.pod {
             (pod.record, pod.serving) = (Some(id), dice.rarely());
-            (pod.refused, pod.made) = (None, made("same"));
-            pod.ends_at = dice.maybe(|_| seen.now - jiff::SignedDuration::from_mins(5));
+            (pod.refused, pod.template) = (None, made("same"));
+            pod.deletion_deadline = dice.maybe(|_| seen.now - jiff::SignedDuration::from_mins(5));
         }
         members.insert(number, member);
     }
@@ -72,7 +72,7 @@ pub fn make_scenario(dice: &mut Dice, seen: &mut Observed) {
 /// Whether a quorum recovery is in progress.
 pub fn is_under_way(seen: &Observed) -> bool {
     let operation = seen.status.operation.as_ref();
-    seen.list.is_none()
+    seen.member_list.is_none()
         && operation.is_some_and(|operation| operation.r#type == OperationType::Recover)
 }
 
@@ -82,11 +82,11 @@ pub fn check(seen: &Observed, facts: &Facts<'_>, number: i64) {
     let text = &seen.annotations[RECOVER];
     assert!(text.contains(&format!(r#""from":"{}""#, names().member(number))));
     let accepted = text.contains(r#""acceptSplitRisk":"db""#);
-    let stands = |member: &MemberSeen| {
+    let stands = |member: &ObservedMember| {
         let set = member.set.as_ref();
         set.is_none_or(|set| set.stopped || set.deleting)
     };
-    let gets_none = |member: &MemberSeen| member.set.as_ref().is_none_or(|set| set.idle);
+    let gets_none = |member: &ObservedMember| member.set.as_ref().is_none_or(|set| set.idle);
     for (other, member) in &seen.members {
         let waits = member.bootstrap_record().map(|said| said.action) == Some(Action::Hold);
         if waits && *other != number {

@@ -10,13 +10,15 @@ use crds::{
     status::{Operation, OperationType},
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use operator::{
-    backup::{Progress, StagedMember, Step as BackupStep, Task},
+use planner::{
+    backup::Step as BackupStep,
     etcd::{Alarm, AlarmKind, Member, StatusReport},
     names::{ADOPT, CLIENTS_MOVED, DEFRAGMENT, FINAL_BACKUP, RECOVER},
-    observe::{
-        DATA_LOST, DISK_FAILED, DeferredStep, Foreign, MemberSeen, NodeSeen, Observed, PodSeen,
-        Set, Volume,
+    observed::{
+        DeferredStep, Foreign, Observed, ObservedNode,
+        backups::{Progress, StagedMember, Task},
+        member::{ObservedMember, ObservedStatefulSet, Volume},
+        pod::{DATA_LOST, DISK_FAILED, ObservedPod},
     },
     plan::{AT_REST, Facts, RULES, Step, Verdict, plan},
     versions::Release,
@@ -44,11 +46,11 @@ const RELEASES: &[Release] = &[
     },
 ];
 
-fn member(seen: &mut Observed, number: i64) -> &mut MemberSeen {
+fn member(seen: &mut Observed, number: i64) -> &mut ObservedMember {
     seen.members.get_mut(&number).unwrap()
 }
 
-fn set(seen: &mut Observed, number: i64) -> &mut Set {
+fn set(seen: &mut Observed, number: i64) -> &mut ObservedStatefulSet {
     member(seen, number).set.as_mut().unwrap()
 }
 
@@ -56,18 +58,18 @@ fn volume(seen: &mut Observed, number: i64) -> &mut Volume {
     member(seen, number).volume.as_mut().unwrap()
 }
 
-fn pod(seen: &mut Observed, number: i64) -> &mut PodSeen {
+fn pod(seen: &mut Observed, number: i64) -> &mut ObservedPod {
     member(seen, number).pod.as_mut().unwrap()
 }
 
 fn answer(seen: &mut Observed, number: i64) -> &mut StatusReport {
-    let answer = member(seen, number).answer.as_mut().unwrap();
+    let answer = member(seen, number).response.as_mut().unwrap();
     answer.as_mut().unwrap()
 }
 
 /// Its server does not answer, and its pod has not been ready for ten minutes.
 fn fail(seen: &mut Observed, number: i64) {
-    member(seen, number).answer = Some(Err("cannot connect".into()));
+    member(seen, number).response = Some(Err("cannot connect".into()));
     let pod = pod(seen, number);
     (pod.ready, pod.since, pod.created) = (false, Some(ago(10)), Some(ago(60)));
     let name = seen.names.member(number);
@@ -87,7 +89,7 @@ fn refuse(seen: &mut Observed, number: i64, reason: &str) {
 }
 
 fn lose_quorum(seen: &mut Observed) {
-    seen.list = None;
+    seen.member_list = None;
     refuse(seen, 1, DATA_LOST);
     refuse(seen, 2, DATA_LOST);
 }
@@ -122,16 +124,16 @@ fn raise(seen: &mut Observed, kind: AlarmKind) {
 /// Makes all members run an older spec.
 fn change_spec(seen: &mut Observed) {
     for number in 0..3 {
-        set(seen, number).made = made("other");
-        pod(seen, number).made = made("other");
+        set(seen, number).template = made("other");
+        pod(seen, number).template = made("other");
     }
 }
 
 fn cordon(seen: &mut Observed, number: i64) {
-    let node = NodeSeen {
+    let node = ObservedNode {
         ready: true,
         cordoned: true,
-        ..NodeSeen::default()
+        ..ObservedNode::default()
     };
     let name = format!("cordoned-{number}");
     pod(seen, number).node = Some(name.clone());
@@ -156,7 +158,7 @@ fn operate(seen: &mut Observed, r#type: OperationType, member: i64) {
 
 /// Removes it from etcd's member list, as a user might.
 fn remove(seen: &mut Observed, number: usize) {
-    seen.list.as_mut().unwrap().remove(number);
+    seen.member_list.as_mut().unwrap().remove(number);
 }
 
 fn forget_cluster(seen: &mut Observed) {
@@ -216,9 +218,9 @@ fn check_archive(seen: &mut Observed, policy: &str, ended: Option<Result<&str, &
         panic!("no check");
     };
     let task = Task {
-        pod: PodSeen {
+        pod: ObservedPod {
             created: Some(ago(1)),
-            ..PodSeen::default()
+            ..ObservedPod::default()
         },
         ended: ended.map(|ended| ended.map(str::to_owned).map_err(str::to_owned)),
     };
@@ -325,7 +327,7 @@ const TABLES: &[(&str, &[Row])] = &[
                 |seen| {
                     let going = foreign("Service", "db-client");
                     seen.foreign.push(Foreign {
-                        goes: true,
+                        will_be_deleted: true,
                         ..going
                     });
                 },
@@ -379,7 +381,7 @@ const TABLES: &[(&str, &[Row])] = &[
             (
                 |seen| {
                     restore(seen, RestorePhase::Starting);
-                    seen.members.insert(3, MemberSeen::default());
+                    seen.members.insert(3, ObservedMember::default());
                 },
                 "WriteRecord Restoring",
             ),
@@ -483,7 +485,8 @@ const TABLES: &[(&str, &[Row])] = &[
             (|seen| member(seen, 1).set = None, "CreateSet Arranging"),
             (
                 |seen| {
-                    seen.list.as_mut().unwrap()[1].peer_urls = vec!["http://10.0.0.7:2380".into()]
+                    seen.member_list.as_mut().unwrap()[1].peer_urls =
+                        vec!["http://10.0.0.7:2380".into()]
                 },
                 "MoveMember Arranging",
             ),
@@ -683,7 +686,7 @@ const TABLES: &[(&str, &[Row])] = &[
                 |seen| {
                     seen.spec.storage.size.0 = "16Gi".into();
                     volume(seen, 1).class = Some("elastic".into());
-                    seen.classes.insert("elastic".into(), true);
+                    seen.expandable_classes.insert("elastic".into(), true);
                 },
                 "GrowVolume GrowingStorage",
             ),
@@ -708,7 +711,7 @@ const TABLES: &[(&str, &[Row])] = &[
                 |seen| {
                     change_spec(seen);
                     fail(seen, 1);
-                    set(seen, 1).made = made("same");
+                    set(seen, 1).template = made("same");
                 },
                 "DeletePod Updating",
             ),
@@ -798,7 +801,7 @@ const TABLES: &[(&str, &[Row])] = &[
             (
                 |seen| {
                     raise(seen, AlarmKind::Corrupt);
-                    seen.hashing = true;
+                    seen.is_hashing = true;
                 },
                 "Wait ComparingKeys",
             ),
@@ -1028,7 +1031,7 @@ const TABLES: &[(&str, &[Row])] = &[
                         peer_urls: vec!["http://outside:2380".into()],
                         learner: false,
                     };
-                    seen.list.as_mut().unwrap().push(outside);
+                    seen.member_list.as_mut().unwrap().push(outside);
                 },
                 "Rest !UnknownMember",
             ),
@@ -1132,7 +1135,7 @@ const TABLES: &[(&str, &[Row])] = &[
         &[
             (|_| {}, "-"),
             (
-                |seen| seen.maintenance.wrong = Some("found 25".into()),
+                |seen| seen.maintenance.parse_error = Some("found 25".into()),
                 "Rest !InvalidSchedule",
             ),
         ],
@@ -1143,7 +1146,10 @@ const TABLES: &[(&str, &[Row])] = &[
     ),
     (
         "AwaitQuorum",
-        &[(|_| {}, "-"), (|seen| seen.list = None, "Wait NoQuorum")],
+        &[
+            (|_| {}, "-"),
+            (|seen| seen.member_list = None, "Wait NoQuorum"),
+        ],
     ),
     (
         "AwaitUpdate",
@@ -1153,8 +1159,8 @@ const TABLES: &[(&str, &[Row])] = &[
                 |seen| {
                     change_spec(seen);
                     fail(seen, 1);
-                    set(seen, 1).made = made("same");
-                    pod(seen, 1).made = made("same");
+                    set(seen, 1).template = made("same");
+                    pod(seen, 1).template = made("same");
                 },
                 "Rest !UpdateHalted",
             ),
@@ -1176,15 +1182,15 @@ fn crowd_out(seen: &mut Observed) {
     let mut new = seen.members[&1].clone();
     let record = new.record.as_mut().unwrap().record.as_mut().unwrap();
     record.action = Action::Hold;
-    new.answer = None;
+    new.response = None;
     let set = new.set.as_mut().unwrap();
-    (set.serving, set.made) = (false, made("same"));
+    (set.serving, set.template) = (false, made("same"));
     new.volume.as_mut().unwrap().cluster_id = None;
-    new.pod = Some(PodSeen {
+    new.pod = Some(ObservedPod {
         since: Some(ago(6)),
-        made: made("same"),
-        trouble: Some("not scheduled: 3 node(s) didn't match pod anti-affinity rules".into()),
-        ..PodSeen::default()
+        template: made("same"),
+        problem: Some("not scheduled: 3 node(s) didn't match pod anti-affinity rules".into()),
+        ..ObservedPod::default()
     });
     seen.members.insert(3, new);
 }
@@ -1226,8 +1232,8 @@ fn idle_cluster() -> Observed {
     let mut seen = healthy_cluster(3);
     // This operator created all objects, so no update is pending.
     for number in 0..3 {
-        set(&mut seen, number).made = made("same");
-        pod(&mut seen, number).made = made("same");
+        set(&mut seen, number).template = made("same");
+        pod(&mut seen, number).template = made("same");
     }
     settled(seen).0
 }
@@ -1309,6 +1315,6 @@ fn the_tables_begin_with_a_cluster_at_rest() {
     let said = seen
         .members
         .values()
-        .filter_map(MemberSeen::bootstrap_record);
+        .filter_map(ObservedMember::bootstrap_record);
     assert_eq!(said.filter(|said| said.action == Action::Run).count(), 3);
 }

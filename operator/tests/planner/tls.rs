@@ -2,10 +2,9 @@
 //! accept, and no scheme may be closed while it is in use.
 
 use crds::status::{TlsChange, TlsStatus};
-use operator::{
-    names::CLIENTS_MOVED,
-    observe::Observed,
-    pki::TlsMode,
+use planner::{
+    names::{CLIENTS_MOVED, TlsMode},
+    observed::Observed,
     plan::{Facts, Step, plan},
 };
 use proptest::prelude::*;
@@ -23,9 +22,9 @@ fn picture(choices: Vec<u8>, more: Vec<u8>) -> Observed {
     seen.fenced.clear();
     make_healthy_with_update(dice, &mut seen);
     seen.status.operation = None;
-    (seen.names.secure, seen.names.both) = (dice.yes(), dice.yes());
+    (seen.names.secure, seen.names.accepts_tls_and_plaintext) = (dice.yes(), dice.yes());
     seen.spec.tls.enabled = dice.pick(&[Some(true), Some(false), None]);
-    let stages = if seen.names.both {
+    let stages = if seen.names.accepts_tls_and_plaintext {
         [Some(TlsChange::Preparing), Some(TlsChange::ChangingOver)]
     } else {
         [Some(TlsChange::Finishing), None]
@@ -36,12 +35,12 @@ fn picture(choices: Vec<u8>, more: Vec<u8>) -> Observed {
         ..TlsStatus::default()
     });
     let own = seen.names.tls_mode();
-    seen.template.cover = Some(own);
+    seen.template.tls_mode = Some(own);
     // Mostly give all members the same mode: few random states would reach the later stages otherwise.
     let (most, covers) = (dice.pick(&[own, TlsMode::Both]), TlsMode::ALL);
     for member in seen.members.values_mut() {
-        let set = member.set.iter_mut().map(|set| &mut set.made);
-        let pod = member.pod.iter_mut().map(|pod| &mut pod.made);
+        let set = member.set.iter_mut().map(|set| &mut set.template);
+        let pod = member.pod.iter_mut().map(|pod| &mut pod.template);
         for made in set.chain(pod) {
             let cover = if dice.rarely() {
                 dice.pick(&covers)
@@ -49,13 +48,13 @@ fn picture(choices: Vec<u8>, more: Vec<u8>) -> Observed {
                 most
             };
             *made = seen.template.clone();
-            made.cover = Some(cover);
+            made.tls_mode = Some(cover);
         }
     }
     let names = seen.names.clone();
-    for line in seen.list.iter_mut().flatten() {
+    for line in seen.member_list.iter_mut().flatten() {
         let number = names.member_number(&line.name).unwrap();
-        let urls = [names.called_url(number), names.peer_url(number)];
+        let urls = [names.desired_peer_url(number), names.peer_url(number)];
         line.peer_urls = vec![dice.pick(&urls)];
     }
     crate::planner::note_covers(&mut seen);
@@ -80,9 +79,9 @@ fn check(seen: &Observed) -> Option<String> {
     let covers = || {
         let members = seen.members.values();
         members.flat_map(|member| {
-            let set = member.set.iter().map(|set| &set.made);
-            let made = set.chain(member.pod.iter().map(|pod| &pod.made));
-            made.map(|made| names.cover_of(made))
+            let set = member.set.iter().map(|set| &set.template);
+            let made = set.chain(member.pod.iter().map(|pod| &pod.template));
+            made.map(|made| made.effective_tls_mode(names))
         })
     };
     if tls_status.enabled != names.secure {
@@ -92,17 +91,21 @@ fn check(seen: &Observed) -> Option<String> {
         );
         assert_eq!(seen.spec.tls.enabled, Some(tls_status.enabled));
         let believed = |number: &i64| {
-            let shown = seen.pki.pods.get(number).and_then(|pod| pod.shown.as_ref());
+            let shown = seen
+                .pki
+                .pods
+                .get(number)
+                .and_then(|pod| pod.presented.as_ref());
             shown.is_some() && shown == seen.pki.expected_certificates(*number).as_ref()
         };
         assert!(!tls_status.enabled || seen.members.keys().all(believed));
         return Some(format!("to {}", tls_status.enabled));
     }
     let stage = seen.status.tls.as_ref().and_then(|tls| tls.change);
-    if names.both && tls_status.change == Some(TlsChange::Finishing) {
-        for line in seen.list.iter().flatten() {
+    if names.accepts_tls_and_plaintext && tls_status.change == Some(TlsChange::Finishing) {
+        for line in seen.member_list.iter().flatten() {
             let number = facts.member_number(line).unwrap();
-            assert_eq!(line.peer_urls, [names.called_url(number)]);
+            assert_eq!(line.peer_urls, [names.desired_peer_url(number)]);
         }
         let word = if names.secure { "tls" } else { "plain" };
         let said = seen.annotations.get(CLIENTS_MOVED);
@@ -118,7 +121,7 @@ fn check(seen: &Observed) -> Option<String> {
     }
     match planned.step {
         Step::MoveMember { member, .. } => {
-            assert!(names.both, "{member} may not take it");
+            assert!(names.accepts_tls_and_plaintext, "{member} may not take it");
             assert!(facts.all_voters_healthy());
             Some("moved".into())
         }

@@ -228,7 +228,7 @@ kubectl: no command
 
 #[test]
 fn annotations_and_links_are_there() {
-    let names = page("operator/src/names.rs") + &page("crds/src/manifests.rs");
+    let names = page("operator/planner/src/names.rs") + &page("crds/src/manifests.rs");
     let known = |word: &str| names.contains(&format!("\"cairn.dev/{word}\""));
     for path in PAGES {
         let page_text = page(path);

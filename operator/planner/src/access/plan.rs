@@ -14,27 +14,23 @@ use crds::{
     status::{AccessStatus, condition::READY},
     users::{Access, DeletionPolicy, Login, ManagedStatus, Permission, ROOT},
 };
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::{Resource, ResourceExt, core::NamespaceResourceScope};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
+    message::{ConditionReason, truncate_message},
+    metadata::ObjectVersion,
     names::{ACCESS_FINALIZER, Names},
-    observe::Target,
     pki::{Certificate, Issuer},
-    plan::ConditionReason,
-    report::truncate_message,
 };
 
-use super::{
-    restored::adopts_from_backup,
-    store::{Change, Grants, Keys, Password, PasswordCheck, Store},
-};
+use super::store::{Change, Grants, Keys, Password, PasswordCheck, Store};
 
 /// The observed state of a cluster's users and roles.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct ObservedAccess {
     /// The time of the observation.
     pub now: Timestamp,
     /// The cluster; `None` if it does not exist or is being deleted.
@@ -44,9 +40,9 @@ pub struct Seen {
     /// The EtcdUsers that name it.
     pub users: Vec<EtcdUser>,
     /// The password of each EtcdUser that has one, by the object's name, or why it is unusable.
-    pub passwords: BTreeMap<String, Result<PasswordSeen, ConditionReason>>,
+    pub passwords: BTreeMap<String, Result<ObservedPassword, ConditionReason>>,
     /// The existing Secrets among those that EtcdUsers name for certificates.
-    pub secrets: BTreeMap<String, SecretSeen>,
+    pub secrets: BTreeMap<String, ObservedSecret>,
 }
 
 /// What users and roles depend on in their cluster.
@@ -80,7 +76,7 @@ pub struct Signer {
 
 /// A password from a Secret.
 #[derive(Clone, Debug)]
-pub struct PasswordSeen {
+pub struct ObservedPassword {
     /// The password.
     pub password: Password,
     /// Identifies this version of the Secret's entry, and reveals nothing about it.
@@ -91,9 +87,9 @@ pub struct PasswordSeen {
 
 /// A Secret with the name that an EtcdUser has chosen for its certificate.
 #[derive(Clone, Debug, Default)]
-pub struct SecretSeen {
-    /// This version of it.
-    pub target: Target,
+pub struct ObservedSecret {
+    /// UID and resourceVersion, for preconditions.
+    pub preconditions: ObjectVersion,
     /// The UIDs of its owners.
     pub owners: Vec<String>,
     /// Its certificate; `None` if it is invalid or does not match its key.
@@ -120,8 +116,10 @@ pub trait Managed:
     fn cluster(&self) -> &str;
     /// The name in etcd that its spec asks for, or why there is none.
     fn desired_name(&self, cluster: &Cluster) -> Result<String, ConditionReason>;
-    /// `spec.adopt` and `spec.deletionPolicy`.
-    fn policies(&self) -> (bool, DeletionPolicy);
+    /// `spec.adopt`.
+    fn adopts(&self) -> bool;
+    /// `spec.deletionPolicy`.
+    fn deletion_policy(&self) -> DeletionPolicy;
     /// Its status.
     fn common(&self) -> Option<&ManagedStatus>;
     /// Its status, to change it.
@@ -144,12 +142,35 @@ pub trait Managed:
     }
 }
 
+/// The methods of [`Managed`] for the fields that both kinds have.
+macro_rules! common_accessors {
+    () => {
+        fn cluster(&self) -> &str {
+            &self.spec.cluster
+        }
+
+        fn adopts(&self) -> bool {
+            self.spec.adopt
+        }
+
+        fn deletion_policy(&self) -> DeletionPolicy {
+            self.spec.deletion_policy
+        }
+
+        fn common(&self) -> Option<&ManagedStatus> {
+            self.status.as_ref().map(|status| &status.common)
+        }
+
+        fn common_mut(&mut self) -> &mut ManagedStatus {
+            &mut self.status.get_or_insert_default().common
+        }
+    };
+}
+
 impl Managed for EtcdRole {
     const NOUN: &'static str = "role";
 
-    fn cluster(&self) -> &str {
-        &self.spec.cluster
-    }
+    common_accessors!();
 
     fn desired_name(&self, _: &Cluster) -> Result<String, ConditionReason> {
         let name = self.role_name();
@@ -158,18 +179,6 @@ impl Managed for EtcdRole {
             return Err(ConditionReason::new("NameReserved", message));
         }
         Ok(name)
-    }
-
-    fn policies(&self) -> (bool, DeletionPolicy) {
-        (self.spec.adopt, self.spec.deletion_policy)
-    }
-
-    fn common(&self) -> Option<&ManagedStatus> {
-        self.status.as_ref().map(|status| &status.common)
-    }
-
-    fn common_mut(&mut self) -> &mut ManagedStatus {
-        &mut self.status.get_or_insert_default().common
     }
 
     fn forget(&mut self) {
@@ -188,12 +197,10 @@ impl Managed for EtcdRole {
 impl Managed for EtcdUser {
     const NOUN: &'static str = "user";
 
-    fn cluster(&self) -> &str {
-        &self.spec.cluster
-    }
+    common_accessors!();
 
     fn desired_name(&self, cluster: &Cluster) -> Result<String, ConditionReason> {
-        let of_claim = |issuer: &str, claim: &str, remedy: String| {
+        let name_for_claim = |issuer: &str, claim: &str, remedy: String| {
             let auth = cluster.spec.auth.as_ref();
             let prefix = auth.and_then(|auth| auth.user_prefix(issuer));
             prefix.map(|prefix| prefix + claim).ok_or_else(|| {
@@ -201,25 +208,30 @@ impl Managed for EtcdUser {
                 ConditionReason::new("IssuerMissing", message)
             })
         };
+
         let name = match (&self.spec.service_account, &self.spec.token) {
             (Some(account), _) => {
-                let namespace = account.namespace.as_ref();
-                let namespace = namespace.unwrap_or(&cluster.names.namespace);
+                let namespace = account
+                    .namespace
+                    .as_ref()
+                    .unwrap_or(&cluster.names.namespace);
                 let claim = format!("system:serviceaccount:{namespace}:{}", account.name);
                 let remedy =
                     "accepts no tokens of ServiceAccounts. Set spec.auth.serviceAccounts: {} there";
-                of_claim(KUBERNETES_ISSUER, &claim, remedy.to_owned())?
+                name_for_claim(KUBERNETES_ISSUER, &claim, remedy.to_owned())?
             }
             (None, Some(token)) => {
                 let issuer = &token.issuer;
                 let remedy = format!("has no issuer {issuer}. Add it to spec.auth.issuers there");
-                of_claim(issuer, &token.claim, remedy)?
+                name_for_claim(issuer, &token.claim, remedy)?
             }
-            (None, None) => {
-                let named = self.spec.username.clone();
-                named.unwrap_or_else(|| self.name_any())
-            }
+            (None, None) => self
+                .spec
+                .username
+                .clone()
+                .unwrap_or_else(|| self.name_any()),
         };
+
         if cluster.is_reserved(&name) {
             let message = format!(
                 "the operator needs the user {name}, so no EtcdUser may manage it. Use another name"
@@ -229,22 +241,12 @@ impl Managed for EtcdUser {
         Ok(name)
     }
 
-    fn policies(&self) -> (bool, DeletionPolicy) {
-        (self.spec.adopt, self.spec.deletion_policy)
-    }
-
-    fn common(&self) -> Option<&ManagedStatus> {
-        self.status.as_ref().map(|status| &status.common)
-    }
-
-    fn common_mut(&mut self) -> &mut ManagedStatus {
-        &mut self.status.get_or_insert_default().common
-    }
-
     fn forget(&mut self) {
         let status = self.status.get_or_insert_default();
-        (status.common.name, status.login) = (None, None);
-        (status.password_version, status.cluster_id) = (None, None);
+        status.common.name = None;
+        status.login = None;
+        status.password_version = None;
+        status.cluster_id = None;
     }
 
     fn exists(store: &Store, name: &str) -> bool {
@@ -302,25 +304,25 @@ pub enum Action<K> {
         /// The name of the Secret.
         secret: String,
         /// The existing Secret.
-        replaces: Option<Target>,
+        replaces: Option<ObjectVersion>,
     },
     /// Delete the Secret of a certificate that the spec no longer asks for.
-    DeleteSecret(String, Target),
+    DeleteSecret(String, ObjectVersion),
 }
 
-/// Sets a condition, and keeps the time of its last transition. `because` is shortened to what Kubernetes accepts.
-pub(super) fn set_condition(
+/// Sets a condition, and keeps the time of its last transition. The message is shortened to what Kubernetes accepts.
+pub fn set_condition(
     conditions: &mut Vec<Condition>,
     name: &str,
-    (holds, because): (bool, ConditionReason),
+    (is_true, cause): (bool, ConditionReason),
     generation: Option<i64>,
     now: Timestamp,
 ) {
     let mut new = Condition {
         type_: name.to_owned(),
-        status: if holds { "True" } else { "False" }.to_owned(),
-        reason: because.reason.to_owned(),
-        message: truncate_message(because.message),
+        status: if is_true { "True" } else { "False" }.to_owned(),
+        reason: cause.reason.to_owned(),
+        message: truncate_message(cause.message),
         observed_generation: generation,
         last_transition_time: Time(now),
     };
@@ -336,11 +338,7 @@ pub(super) fn set_condition(
 }
 
 /// The object with this state of its condition `Ready`.
-pub(super) fn with_ready<K: Managed>(
-    mut object: K,
-    state: (bool, ConditionReason),
-    now: Timestamp,
-) -> K {
+pub fn with_ready<K: Managed>(mut object: K, state: (bool, ConditionReason), now: Timestamp) -> K {
     let generation = object.meta().generation;
     let status = object.common_mut();
     status.observed_generation = generation;
@@ -356,18 +354,20 @@ impl<K: Managed> Decision<K> {
         }
     }
 
-    fn refuse(object: K, because: ConditionReason, now: Timestamp) -> Self {
-        Self::report(object, (false, because), now)
+    fn refuse(object: K, reason: ConditionReason, now: Timestamp) -> Self {
+        Self::report(object, (false, reason), now)
     }
 
     /// An action. A condition of the current generation stays, so that a failure is shown while it is retried.
     fn act(object: K, action: Action<K>, now: Timestamp) -> Self {
-        let observed = object.common().and_then(|all| all.observed_generation);
-        let object = if observed == object.meta().generation {
+        let reported_generation = object
+            .common()
+            .and_then(|status| status.observed_generation);
+        let object = if reported_generation == object.meta().generation {
             object
         } else {
-            let because = ConditionReason::new("Applying", format!("updating the {}", K::NOUN));
-            with_ready(object, (false, because), now)
+            let reason = ConditionReason::new("Applying", format!("updating the {}", K::NOUN));
+            with_ready(object, (false, reason), now)
         };
         Self { object, action }
     }
@@ -393,17 +393,22 @@ impl<K: Managed> Decision<K> {
 /// The object that manages a name, or will: the one that has recorded it, otherwise the oldest that asks for it.
 fn holder<'a, K: Managed>(all: &'a [K], cluster: &Cluster, name: &str) -> Option<&'a K> {
     let has_record = |object: &K| object.recorded_name() == Some(name);
-    let asks = |object: &K| {
-        !object.is_deleting() && object.desired_name(cluster).is_ok_and(|own| own == name)
+    let wants_name = |object: &K| {
+        !object.is_deleting()
+            && object
+                .desired_name(cluster)
+                .is_ok_and(|desired| desired == name)
     };
-    let candidates = all.iter().filter(|other| has_record(other) || asks(other));
+    let candidates = all
+        .iter()
+        .filter(|other| has_record(other) || wants_name(other));
     candidates.min_by_key(|other| {
         let created = other.creation_timestamp().map(|time| time.0);
         (!has_record(other), created, other.name_any())
     })
 }
 
-fn holds<K: Managed>(object: &K, all: &[K], cluster: &Cluster, name: &str) -> bool {
+fn is_holder_of<K: Managed>(object: &K, all: &[K], cluster: &Cluster, name: &str) -> bool {
     holder(all, cluster, name).is_some_and(|holder| holder.name_any() == object.name_any())
 }
 
@@ -416,8 +421,9 @@ fn release<K: Managed>(
 ) -> Option<Decision<K>> {
     let name = object.recorded_name()?;
     let deletion = K::deletion(name);
-    let stays = object.policies().1 == DeletionPolicy::Retain || cluster.is_needed(&deletion);
-    if stays || !holds(object, all, cluster, name) {
+    let is_retained =
+        object.deletion_policy() == DeletionPolicy::Retain || cluster.is_needed(&deletion);
+    if is_retained || !is_holder_of(object, all, cluster, name) {
         return None;
     }
     match &cluster.store {
@@ -428,15 +434,15 @@ fn release<K: Managed>(
             now,
         )),
         Ok(_) => None,
-        Err(because) => {
+        Err(cause) => {
             let message = format!(
                 "the {noun} {name} cannot be deleted now: {}. To keep it in etcd instead, set spec.deletionPolicy to \
                  Retain",
-                because.message,
+                cause.message,
                 noun = K::NOUN
             );
-            let because = ConditionReason::new(because.reason, message);
-            Some(Decision::refuse(object.clone(), because, now))
+            let cause = ConditionReason::new(cause.reason, message);
+            Some(Decision::refuse(object.clone(), cause, now))
         }
     }
 }
@@ -446,16 +452,17 @@ fn release<K: Managed>(
 fn acquire<'a, K: Managed>(
     object: &K,
     all: &[K],
-    seen: &'a Seen,
+    observed: &'a ObservedAccess,
 ) -> Result<(&'a Cluster, String), Box<Decision<K>>> {
-    let now = seen.now;
-    let refuse = |because| Box::new(Decision::refuse(object.clone(), because, now));
+    let now = observed.now;
+    let refuse = |cause| Box::new(Decision::refuse(object.clone(), cause, now));
     let is_finalized = object
         .finalizers()
         .iter()
-        .any(|own| own == ACCESS_FINALIZER);
+        .any(|finalizer| finalizer == ACCESS_FINALIZER);
+
     if object.is_deleting() {
-        let cluster = seen.cluster.as_ref().filter(|_| is_finalized);
+        let cluster = observed.cluster.as_ref().filter(|_| is_finalized);
         let released = cluster.and_then(|cluster| release(object, all, cluster, now));
         let action = if is_finalized {
             Action::RemoveFinalizer
@@ -466,7 +473,8 @@ fn acquire<'a, K: Managed>(
             released.unwrap_or_else(|| Decision::finalize(object, action)),
         ));
     }
-    let Some(cluster) = &seen.cluster else {
+
+    let Some(cluster) = &observed.cluster else {
         let message = format!(
             "there is no EtcdCluster {} in this namespace. Create it, or delete this object",
             object.cluster()
@@ -474,7 +482,8 @@ fn acquire<'a, K: Managed>(
         return Err(refuse(ConditionReason::new("ClusterMissing", message)));
     };
     let name = object.desired_name(cluster).map_err(refuse)?;
-    let is_holder = holds(object, all, cluster, &name);
+
+    let is_holder = is_holder_of(object, all, cluster, &name);
     if let Some(recorded) = object.recorded_name()
         && (recorded != name || !is_holder)
     {
@@ -482,6 +491,7 @@ fn acquire<'a, K: Managed>(
         let forget = || Decision::change(object.clone(), Vec::new(), K::forget, now);
         return Err(Box::new(released.unwrap_or_else(forget)));
     }
+
     if !is_holder {
         let other = holder(all, cluster, &name).map(ResourceExt::name_any);
         let message = format!(
@@ -492,10 +502,14 @@ fn acquire<'a, K: Managed>(
         );
         return Err(refuse(ConditionReason::new("NameTaken", message)));
     }
+
     let is_recorded = object.recorded_name().is_some();
     if !is_recorded {
-        let store = cluster.store.as_ref().map_err(|why| refuse(why.clone()))?;
-        let adopts = object.policies().0 || adopts_from_backup(object, cluster);
+        let store = cluster
+            .store
+            .as_ref()
+            .map_err(|reason| refuse(reason.clone()))?;
+        let adopts = object.adopts() || adopts_from_backup(object, cluster);
         if K::exists(store, &name) && !adopts {
             let message = format!(
                 "the {} {name} exists in etcd, and this object did not create it. It was not changed. To take it \
@@ -505,6 +519,7 @@ fn acquire<'a, K: Managed>(
             return Err(refuse(ConditionReason::new("AlreadyExists", message)));
         }
     }
+
     if !is_finalized {
         return Err(Box::new(Decision::finalize(object, Action::AddFinalizer)));
     }
@@ -519,7 +534,7 @@ fn acquire<'a, K: Managed>(
 /// The state of `Ready` for a user or role that matches its spec.
 fn applied<K: Managed>(name: &str, store: &Store) -> (bool, ConditionReason) {
     let message = format!("the {} {name} matches the spec", K::NOUN);
-    let because = if store.version.enabled {
+    let reason = if store.version.enabled {
         ConditionReason::new("Applied", message)
     } else {
         let message = format!(
@@ -528,7 +543,7 @@ fn applied<K: Managed>(name: &str, store: &Store) -> (bool, ConditionReason) {
         );
         ConditionReason::new("AuthenticationOff", message)
     };
-    (true, because)
+    (true, reason)
 }
 
 /// The keys of a permission as etcdctl names them.
@@ -558,37 +573,45 @@ fn permission_changes(role: &str, permissions: &[Permission], granted: &Grants) 
             *access = Access::ReadWrite;
         }
     }
+
     let mut changes = Vec::new();
     for (keys, access) in &desired {
-        let same = granted.iter().filter(|(other, _)| other == keys);
-        let same: Vec<Option<Access>> = same.map(|(_, access)| *access).collect();
+        let same: Vec<Option<Access>> = granted
+            .iter()
+            .filter(|(other, _)| other == keys)
+            .map(|(_, access)| *access)
+            .collect();
         if same == [Some(*access)] {
             continue;
         }
         // etcd replaces a permission only if it is the first one with its key. Otherwise it adds a second one.
-        let all = granted.iter().map(|(keys, _)| keys).chain(desired.keys());
-        let has_sibling = { all }.any(|other| other.key == keys.key && other != keys);
+        let mut all = granted.iter().map(|(keys, _)| keys).chain(desired.keys());
+        let has_sibling = all.any(|other| other.key == keys.key && other != keys);
         if same.len() > 1 || (has_sibling && !same.is_empty()) {
             changes.push(Change::Forbid(role.to_owned(), keys.clone()));
         }
         changes.push(Change::Permit(role.to_owned(), keys.clone(), *access));
     }
-    let extra = granted.iter().map(|(keys, _)| keys);
-    let extra: BTreeSet<&Keys> = extra.filter(|keys| !desired.contains_key(keys)).collect();
+
+    let extra: BTreeSet<&Keys> = granted
+        .iter()
+        .map(|(keys, _)| keys)
+        .filter(|keys| !desired.contains_key(keys))
+        .collect();
     let forbid = |keys: &Keys| Change::Forbid(role.to_owned(), keys.clone());
     changes.extend(extra.into_iter().map(forbid));
     changes
 }
 
 /// Plans for one of `seen.roles`.
-pub fn plan_role(seen: &Seen, role: &EtcdRole) -> Decision<EtcdRole> {
-    let (cluster, name) = match acquire(role, &seen.roles, seen) {
+pub fn plan_role(observed: &ObservedAccess, role: &EtcdRole) -> Decision<EtcdRole> {
+    let (cluster, name) = match acquire(role, &observed.roles, observed) {
         Ok(acquired) => acquired,
         Err(decision) => return *decision,
     };
     let store = match &cluster.store {
         Ok(store) => store,
-        Err(because) => return Decision::refuse(role.clone(), because.clone(), seen.now),
+        Err(reason) => return Decision::refuse(role.clone(), reason.clone(), observed.now),
     };
     let mut changes = Vec::new();
     let granted = store.role(&name).cloned().unwrap_or_else(|| {
@@ -597,37 +620,51 @@ pub fn plan_role(seen: &Seen, role: &EtcdRole) -> Decision<EtcdRole> {
     });
     changes.extend(permission_changes(&name, &role.spec.permissions, &granted));
     if changes.is_empty() {
-        Decision::report(role.clone(), applied::<EtcdRole>(&name, store), seen.now)
+        Decision::report(
+            role.clone(),
+            applied::<EtcdRole>(&name, store),
+            observed.now,
+        )
     } else {
-        Decision::change(role.clone(), changes, |_| {}, seen.now)
+        Decision::change(role.clone(), changes, |_| {}, observed.now)
     }
 }
 
 /// Plans the Secret with a user's certificate, and updates the status. It does not need etcd, so certificates are
 /// renewed while the cluster is paused or down.
 fn plan_certificate(
-    seen: &Seen,
+    observed: &ObservedAccess,
     cluster: &Cluster,
     name: &str,
     user: &mut EtcdUser,
 ) -> Result<Option<Action<EtcdUser>>, ConditionReason> {
     let uid = user.uid().unwrap_or_default();
-    let desired = user.spec.certificate.as_ref();
-    let desired = desired.and_then(|certificate| certificate.secret_name.clone());
+    let desired = user
+        .spec
+        .certificate
+        .as_ref()
+        .and_then(|certificate| certificate.secret_name.clone());
     let status = user.status.get_or_insert_default();
-    let is_own = |secret: &&SecretSeen| secret.owners.contains(&uid);
+    let is_own = |secret: &&ObservedSecret| secret.owners.contains(&uid);
+
     if let Some(old) = status.certificate_secret.clone()
         && Some(&old) != desired.as_ref()
     {
-        if let Some(secret) = seen.secrets.get(&old).filter(is_own) {
-            return Ok(Some(Action::DeleteSecret(old, secret.target.clone())));
+        if let Some(secret) = observed.secrets.get(&old).filter(is_own) {
+            return Ok(Some(Action::DeleteSecret(
+                old,
+                secret.preconditions.clone(),
+            )));
         }
-        (status.certificate_secret, status.not_after) = (None, None);
+        status.certificate_secret = None;
+        status.not_after = None;
     }
+
     let Some(secret_name) = desired else {
         return Ok(None);
     };
-    let (secret, names) = (seen.secrets.get(&secret_name), &cluster.names);
+    let secret = observed.secrets.get(&secret_name);
+    let names = &cluster.names;
     let is_reserved = names.is_reserved(&secret_name) || secret_name == names.archiver_secret();
     if is_reserved || secret.is_some_and(|secret| !is_own(&secret)) {
         let message = format!(
@@ -636,35 +673,40 @@ fn plan_certificate(
         );
         return Err(ConditionReason::new("SecretTaken", message));
     }
+
     let Some(signer) = &cluster.signer else {
         let message = "the cluster has no CA of its own that can sign: it has no TLS, or uses your own certificates. \
                        Enable TLS, or remove spec.certificate.secretName and issue the certificate yourself";
         return Err(ConditionReason::new("NoSigningCA", message));
     };
+
     status.certificate_secret = Some(secret_name.clone());
     let certificate = secret.and_then(|secret| secret.certificate.as_ref());
     status.not_after = certificate.map(|certificate| Time(certificate.until));
     let ca = &signer.issuer.certificate;
-    let is_current = certificate.is_some_and(|own| {
+    let is_current = certificate.is_some_and(|certificate| {
         // A certificate never outlives its CA, so a new one would be no better than one that ends with it.
-        let is_due = seen.now >= own.renewal_time() && own.until < ca.until;
-        own.name == name && own.issuer == ca.name && !is_due && !own.is_early(seen.now)
+        let is_due = observed.now >= certificate.renewal_time() && certificate.until < ca.until;
+        certificate.name == name
+            && certificate.issuer == ca.name
+            && !is_due
+            && !certificate.is_not_yet_valid(observed.now)
     });
     if is_current && secret.is_some_and(|secret| secret.trusted == signer.trusted) {
         return Ok(None);
     }
     Ok(Some(Action::Certify {
         secret: secret_name,
-        replaces: secret.map(|secret| secret.target.clone()),
+        replaces: secret.map(|secret| secret.preconditions.clone()),
     }))
 }
 
 /// The password of a user that logs in with one.
 fn password_of<'a>(
-    seen: &'a Seen,
+    observed: &'a ObservedAccess,
     cluster: &Cluster,
     user: &EtcdUser,
-) -> Result<Option<&'a PasswordSeen>, ConditionReason> {
+) -> Result<Option<&'a ObservedPassword>, ConditionReason> {
     if user.spec.login() != Login::Password {
         return Ok(None);
     }
@@ -672,7 +714,7 @@ fn password_of<'a>(
         let message = "the operator sends no password without TLS. Set spec.tls.enabled to true in the EtcdCluster";
         return Err(ConditionReason::new("TLSRequired", message));
     }
-    match seen.passwords.get(&user.name_any()) {
+    match observed.passwords.get(&user.name_any()) {
         Some(password) => password.as_ref().map(Some).map_err(Clone::clone),
         None => Err(ConditionReason::new(
             "SecretMissing",
@@ -686,31 +728,31 @@ fn login_changes(
     name: &str,
     user: &EtcdUser,
     exists: bool,
-    password: Option<&PasswordSeen>,
+    password: Option<&ObservedPassword>,
 ) -> Vec<Change> {
     let status = user.status.clone().unwrap_or_default();
     let name = || name.to_owned();
-    let add = || Change::AddUser(name(), password.map(|seen| seen.password.clone()));
+    let add = || Change::AddUser(name(), password.map(|password| password.password.clone()));
     let recreate = || vec![Change::DeleteUser(name()), add()];
-    let had_none = status.login.is_some_and(|login| login != Login::Password);
-    let Some(seen) = password else {
+    let had_no_password = status.login.is_some_and(|login| login != Login::Password);
+    let Some(current) = password else {
         // Members accept no token for a user that has a password, even one that is not known.
         let is_new_token = user.spec.login() == Login::Token && status.login != Some(Login::Token);
-        return match (exists, had_none) {
+        return match (exists, had_no_password) {
             (false, _) => vec![add()],
             _ if is_new_token => recreate(),
             (true, false) => vec![Change::DiscardPassword(name())],
             (true, true) => Vec::new(),
         };
     };
-    let set = || vec![Change::SetPassword(name(), seen.password.clone())];
-    match seen.check {
+    let set = || vec![Change::SetPassword(name(), current.password.clone())];
+    match current.check {
         _ if !exists => vec![add()],
         Some(PasswordCheck::Matches) => Vec::new(),
         Some(PasswordCheck::Differs) => set(),
         Some(PasswordCheck::Impossible) => recreate(),
-        None if had_none => recreate(),
-        None if status.password_version.as_ref() == Some(&seen.version) => Vec::new(),
+        None if had_no_password => recreate(),
+        None if status.password_version.as_ref() == Some(&current.version) => Vec::new(),
         None => set(),
     }
 }
@@ -726,19 +768,21 @@ fn role_changes(name: &str, desired: &BTreeSet<&String>, granted: &[String]) -> 
 
 /// Plans for one of `seen.users`. A problem with its password, its certificate or one role delays nothing else: above
 /// all, roles are still revoked.
-pub fn plan_user(seen: &Seen, user: &EtcdUser) -> Decision<EtcdUser> {
-    let now = seen.now;
-    let (cluster, name) = match acquire(user, &seen.users, seen) {
+pub fn plan_user(observed: &ObservedAccess, user: &EtcdUser) -> Decision<EtcdUser> {
+    let now = observed.now;
+    let (cluster, name) = match acquire(user, &observed.users, observed) {
         Ok(acquired) => acquired,
         Err(decision) => return *decision,
     };
+
     let mut user = user.clone();
-    let certificate = plan_certificate(seen, cluster, &name, &mut user);
+    let certificate = plan_certificate(observed, cluster, &name, &mut user);
     let store = match (&cluster.store, &certificate) {
         (Ok(store), _) => store,
         (Err(_), Ok(Some(action))) => return Decision::act(user, action.clone(), now),
-        (Err(because), _) => return Decision::refuse(user, because.clone(), now),
+        (Err(reason), _) => return Decision::refuse(user, reason.clone(), now),
     };
+
     let cluster_id = store.version.hex_cluster_id();
     let status = user.status.get_or_insert_default();
     if status
@@ -747,14 +791,18 @@ pub fn plan_user(seen: &Seen, user: &EtcdUser) -> Decision<EtcdUser> {
         .is_some_and(|id| *id != cluster_id)
     {
         // In restored data the user may log in otherwise, for example with a password that was discarded since.
-        (status.login, status.password_version) = (None, None);
+        status.login = None;
+        status.password_version = None;
     }
-    let (password, granted) = (password_of(seen, cluster, &user), store.user(&name));
+
+    let password = password_of(observed, cluster, &user);
+    let granted = store.user(&name);
     let mut changes = match &password {
         Ok(password) => login_changes(&name, &user, granted.is_some(), *password),
-        Err(because) if granted.is_none() => return Decision::refuse(user, because.clone(), now),
+        Err(reason) if granted.is_none() => return Decision::refuse(user, reason.clone(), now),
         Err(_) => Vec::new(),
     };
+
     let is_new = matches!(changes.last(), Some(Change::AddUser(..)));
     let granted = granted.filter(|_| !is_new).unwrap_or_default();
     let roles = user.spec.roles.clone();
@@ -762,22 +810,25 @@ pub fn plan_user(seen: &Seen, user: &EtcdUser) -> Decision<EtcdUser> {
         .iter()
         .partition(|role| *role == ROOT || store.role(role).is_some());
     changes.extend(role_changes(&name, &known, granted));
+
     let record = |user: &mut EtcdUser| {
         if let Ok(password) = &password {
             let login = user.spec.login();
             let status = user.status.get_or_insert_default();
-            (status.login, status.cluster_id) = (Some(login), Some(cluster_id.clone()));
-            status.password_version = password.map(|seen| seen.version.clone());
+            status.login = Some(login);
+            status.cluster_id = Some(cluster_id.clone());
+            status.password_version = password.map(|password| password.version.clone());
         }
     };
     if !changes.is_empty() {
         return Decision::change(user, changes, record, now);
     }
+
     record(&mut user);
     let problem = match certificate {
         Ok(Some(action)) => return Decision::act(user, action, now),
         Ok(None) => password.err(),
-        Err(because) => Some(because),
+        Err(reason) => Some(reason),
     };
     let missing: Vec<&str> = missing.into_iter().map(String::as_str).collect();
     let problem = problem.or_else(|| {
@@ -787,8 +838,20 @@ pub fn plan_user(seen: &Seen, user: &EtcdUser) -> Decision<EtcdUser> {
         );
         (!missing.is_empty()).then(|| ConditionReason::new("RoleMissing", message))
     });
+
     match problem {
-        Some(because) => Decision::refuse(user, because, now),
+        Some(reason) => Decision::refuse(user, reason, now),
         None => Decision::report(user, applied::<EtcdUser>(&name, store), now),
     }
+}
+
+/// For this time after a cluster was created from a backup, new objects take over its users and roles. A name that is
+/// declared later may be a mistake, as in any cluster.
+const ADOPTION_TIME: SignedDuration = SignedDuration::from_hours(1);
+
+/// Whether an object was recreated together with its cluster, whose data came from a backup.
+pub(super) fn adopts_from_backup<K: Managed>(object: &K, cluster: &Cluster) -> bool {
+    let created = object.meta().creation_timestamp.as_ref();
+    let times = created.zip(cluster.created_from_backup_at);
+    times.is_some_and(|(created, restored)| created.0.duration_since(restored) <= ADOPTION_TIME)
 }

@@ -10,35 +10,24 @@ use crds::{
     status::AccessStatus,
     users::{DeletionPolicy, ROOT},
 };
-use jiff::SignedDuration;
 
-use crate::observe::Observed;
+use crate::observed::Observed;
 
 use super::{
-    plan::{Cluster, Managed, Seen},
+    plan::{Cluster, Managed, ObservedAccess},
     store::{Change, Store},
 };
 
 /// Maximum number of names in each list of the status. A deleted user that is dropped from its list is still reported
 /// after a restore, as an undeclared one.
 const MAX_NAMES: usize = 500;
-/// For this time after a cluster was created from a backup, new objects take over its users and roles. A name that is
-/// declared later may be a mistake, as in any cluster.
-const ADOPTION_TIME: SignedDuration = SignedDuration::from_hours(1);
 
 /// Whether users, roles and `spec.auth` were applied to the etcd cluster with this ID, or the cluster has none.
-pub(crate) fn is_access_applied(seen: &Observed, cluster_id: Option<&String>) -> bool {
-    match &seen.status.access {
+pub(crate) fn is_access_applied(observed: &Observed, cluster_id: Option<&String>) -> bool {
+    match &observed.status.access {
         Some(access) => access.cluster_id.as_ref() == cluster_id,
-        None => seen.spec.auth.is_none(),
+        None => observed.spec.auth.is_none(),
     }
-}
-
-/// Whether an object was recreated together with its cluster, whose data came from a backup.
-pub(super) fn adopts_from_backup<K: Managed>(object: &K, cluster: &Cluster) -> bool {
-    let created = object.meta().creation_timestamp.as_ref();
-    let times = created.zip(cluster.created_from_backup_at);
-    times.is_some_and(|(created, restored)| created.0.duration_since(restored) <= ADOPTION_TIME)
 }
 
 /// The store, if it is of an etcd cluster that users and roles were not applied to yet.
@@ -47,29 +36,30 @@ fn new_store(cluster: &Cluster) -> Option<&Store> {
     let applied = cluster
         .access
         .as_ref()
-        .and_then(|own| own.cluster_id.as_ref());
+        .and_then(|access| access.cluster_id.as_ref());
     (applied != Some(&store.version.hex_cluster_id())).then_some(store)
 }
 
 fn is_recorded<K: Managed>(objects: &[K], name: &str) -> bool {
-    let mut objects = objects.iter();
-    objects.any(|object| object.recorded_name() == Some(name))
+    objects
+        .iter()
+        .any(|object| object.recorded_name() == Some(name))
 }
 
 /// Whether an object manages a user, or will.
-fn is_declared(seen: &Seen, cluster: &Cluster, name: &str) -> bool {
-    let mut desired = seen
+fn is_declared(observed: &ObservedAccess, cluster: &Cluster, name: &str) -> bool {
+    let mut desired = observed
         .users
         .iter()
         .flat_map(|user| user.desired_name(cluster));
-    is_recorded(&seen.users, name) || desired.any(|desired| desired == name)
+    is_recorded(&observed.users, name) || desired.any(|desired| desired == name)
 }
 
 /// The name that an object is about to delete in etcd.
 fn name_to_delete<'a, K: Managed>(object: &'a K, cluster: &Cluster) -> Option<&'a str> {
     let name = object.recorded_name()?;
     let is_renamed = object.desired_name(cluster).is_ok_and(|new| new != name);
-    let deletes = object.policies().1 == DeletionPolicy::Delete;
+    let deletes = object.deletion_policy() == DeletionPolicy::Delete;
     (deletes && (object.is_deleting() || is_renamed)).then_some(name)
 }
 
@@ -80,8 +70,8 @@ fn update_deleted<K: Managed>(
     cluster: &Cluster,
     existing: Option<&BTreeSet<String>>,
 ) {
-    let due = objects.iter();
-    let due: BTreeSet<&str> = due
+    let due: BTreeSet<&str> = objects
+        .iter()
         .filter_map(|object| name_to_delete(object, cluster))
         .take(MAX_NAMES)
         .collect();
@@ -103,49 +93,56 @@ fn update_deleted<K: Managed>(
 }
 
 /// `status.access`, as it must be stored before anything is changed in etcd.
-pub fn status_before_changes(seen: &Seen, cluster: &Cluster) -> Option<AccessStatus> {
+pub fn status_before_changes(observed: &ObservedAccess, cluster: &Cluster) -> Option<AccessStatus> {
     let mut status = cluster.access.clone().unwrap_or_default();
     let store = cluster.store.as_ref().ok();
-    let known = store.filter(|_| new_store(cluster).is_none());
-    let known = known.and_then(|store| store.names.as_ref());
+    let known = store
+        .filter(|_| new_store(cluster).is_none())
+        .and_then(|store| store.names.as_ref());
     let (users, roles) = known.map(|names| (&names.users, &names.roles)).unzip();
-    update_deleted(&mut status.deleted_users, &seen.users, cluster, users);
-    update_deleted(&mut status.deleted_roles, &seen.roles, cluster, roles);
+    update_deleted(&mut status.deleted_users, &observed.users, cluster, users);
+    update_deleted(&mut status.deleted_roles, &observed.roles, cluster, roles);
     status.undeclared_users.retain(|name| {
-        users.is_none_or(|users| users.contains(name)) && !is_declared(seen, cluster, name)
+        users.is_none_or(|users| users.contains(name)) && !is_declared(observed, cluster, name)
     });
 
     let is_needed = cluster.spec.auth.is_some()
-        || !(seen.users.is_empty() && seen.roles.is_empty())
+        || !(observed.users.is_empty() && observed.roles.is_empty())
         || !(status.deleted_users.is_empty() && status.deleted_roles.is_empty());
     is_needed.then_some(status)
 }
 
 /// The deletions of the users and roles that a restore has brought back.
-pub fn repeated_deletions(seen: &Seen, cluster: &Cluster) -> Vec<Change> {
+pub fn repeated_deletions(observed: &ObservedAccess, cluster: &Cluster) -> Vec<Change> {
     let names = new_store(cluster).and_then(|store| store.names.as_ref());
     let (Some(names), Some(status)) = (names, &cluster.access) else {
         return Vec::new();
     };
-    let users = status.deleted_users.iter();
-    let users = users.filter(|name| names.users.contains(*name) && !is_recorded(&seen.users, name));
-    let roles = status.deleted_roles.iter();
-    let roles = roles.filter(|name| names.roles.contains(*name) && !is_recorded(&seen.roles, name));
-    let deletions = users.cloned().map(Change::DeleteUser);
-    let deletions = deletions.chain(roles.cloned().map(Change::DeleteRole));
-    deletions
+    let users = status
+        .deleted_users
+        .iter()
+        .filter(|name| names.users.contains(*name) && !is_recorded(&observed.users, name));
+    let roles = status
+        .deleted_roles
+        .iter()
+        .filter(|name| names.roles.contains(*name) && !is_recorded(&observed.roles, name));
+    users
+        .cloned()
+        .map(Change::DeleteUser)
+        .chain(roles.cloned().map(Change::DeleteRole))
         .filter(|deletion| !cluster.is_needed(deletion))
         .collect()
 }
 
 /// `status.access` after a pass that had nothing left to change, if that is the first one in this etcd cluster.
-pub fn status_when_applied(seen: &Seen, cluster: &Cluster) -> Option<AccessStatus> {
-    let (store, before) = (new_store(cluster)?, cluster.access.as_ref()?);
+pub fn status_when_applied(observed: &ObservedAccess, cluster: &Cluster) -> Option<AccessStatus> {
+    let store = new_store(cluster)?;
+    let before = cluster.access.as_ref()?;
     let is_restored = before.cluster_id.is_some() || cluster.created_from_backup_at.is_some();
     let users = store.names.as_ref()?.users.iter();
     let undeclared = users.filter(|name| {
-        let is_own = *name == ROOT || **name == cluster.operator;
-        is_restored && !is_own && !is_declared(seen, cluster, name)
+        let is_reserved = *name == ROOT || **name == cluster.operator;
+        is_restored && !is_reserved && !is_declared(observed, cluster, name)
     });
     Some(AccessStatus {
         cluster_id: Some(store.version.hex_cluster_id()),

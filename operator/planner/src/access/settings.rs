@@ -12,14 +12,16 @@ use crds::{
     quantity,
     users::ROOT,
 };
-use limiter::Rules;
 use serde_json::{Value, json};
 
 use crate::{
-    desired::{ACCESS_FOLDER, ISSUERS_FILE, LIMITS_FILE, access_file_flags, hash},
-    observe::Target,
+    desired::{
+        access::{ACCESS_FOLDER, ISSUERS_FILE, LIMITS_FILE, access_file_flags},
+        hash,
+    },
+    message::ConditionReason,
+    metadata::ObjectVersion,
     pki::Certificate,
-    plan::ConditionReason,
 };
 
 use super::{
@@ -33,24 +35,28 @@ const MIN_LIMIT_BYTES: u64 = 1024;
 /// The entries of a ConfigMap.
 pub type Files = BTreeMap<String, String>;
 
+/// Describes the first rule in a file of limits that would never match. The server's parser of these files needs an
+/// async runtime to build, so the caller provides it.
+pub type FindUnmatchable = fn(&str) -> Option<String>;
+
 /// The observed state of the members' settings.
 #[derive(Clone, Debug, Default)]
-pub struct SettingsSeen {
+pub struct ObservedSettings {
     /// The ConfigMap.
-    pub map: Option<MapSeen>,
+    pub map: Option<ObservedConfigMap>,
     /// The issuer of ServiceAccount tokens, if the spec needs it, or why the API server did not return it.
     pub kubernetes: Option<Result<KubernetesIssuer, String>>,
     /// The members' pods.
-    pub pods: Vec<PodSeen>,
+    pub pods: Vec<ObservedPod>,
     /// Whether all StatefulSets have the pod template of the current spec.
     pub are_sets_updated: bool,
 }
 
 /// A ConfigMap with the name that the cluster needs.
 #[derive(Clone, Debug, Default)]
-pub struct MapSeen {
-    /// This version of it.
-    pub target: Target,
+pub struct ObservedConfigMap {
+    /// UID and resourceVersion, for preconditions.
+    pub preconditions: ObjectVersion,
     /// Whether the cluster owns it.
     pub is_own: bool,
     /// Its entries.
@@ -68,7 +74,7 @@ pub struct KubernetesIssuer {
 
 /// The pod of a member.
 #[derive(Clone, Debug, Default)]
-pub struct PodSeen {
+pub struct ObservedPod {
     /// Its name.
     pub name: String,
     /// Its UID.
@@ -89,10 +95,10 @@ pub enum Step {
         /// Its entries.
         files: Files,
         /// The existing ConfigMap.
-        replaces: Option<Target>,
+        replaces: Option<ObjectVersion>,
     },
     /// Delete the ConfigMap.
-    DeleteMap(Target),
+    DeleteMap(ObjectVersion),
     /// Annotate a pod, so that its kubelet refreshes the mounted files at once.
     Announce {
         /// The name of the pod.
@@ -120,7 +126,7 @@ fn keys_file(issuer: &str) -> String {
 }
 
 /// Parses a key set, and orders its keys: API servers that have the same keys may list them differently.
-pub(super) fn normalize_keys(text: &str) -> Result<String, String> {
+pub fn normalize_keys(text: &str) -> Result<String, String> {
     let set: Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let mut keys = set["keys"].as_array().cloned().unwrap_or_default();
     if keys.is_empty() || !keys.iter().all(|key| key["kty"].is_string()) {
@@ -140,17 +146,17 @@ pub(super) fn normalize_keys(text: &str) -> Result<String, String> {
 fn previous_issuer(files: &Files) -> Option<KubernetesIssuer> {
     let listed: Value = serde_json::from_str(files.get(ISSUERS_FILE)?).ok()?;
     let mut issuers = listed["issuers"].as_array()?.iter();
-    let own = issuers.find(|issuer| issuer["name"] == KUBERNETES_ISSUER)?;
+    let kubernetes = issuers.find(|issuer| issuer["name"] == KUBERNETES_ISSUER)?;
     Some(KubernetesIssuer {
-        url: own["url"].as_str()?.to_owned(),
+        url: kubernetes["url"].as_str()?.to_owned(),
         keys: files.get(&keys_file(KUBERNETES_ISSUER))?.clone(),
     })
 }
 
 /// An issuer as the server reads it, with the files that it names.
-fn render_issuer(issuer: &Issuer, before: &[Issuer]) -> Result<(Value, Files), String> {
+fn render_issuer(issuer: &Issuer, earlier: &[Issuer]) -> Result<(Value, Files), String> {
     let prefix = issuer.prefix();
-    for other in before {
+    for other in earlier {
         if other.url == issuer.url {
             return Err(format!("the issuer {} has the same url", other.name));
         }
@@ -164,22 +170,31 @@ fn render_issuer(issuer: &Issuer, before: &[Issuer]) -> Result<(Value, Files), S
     if ROOT.starts_with(&prefix) {
         return Err("its tokens could name the user root. Set another userPrefix".to_owned());
     }
+
     let mut files = Files::new();
     let mut mount = |file: String, text: String| {
         let path = format!("{ACCESS_FOLDER}/{file}");
         files.insert(file, text);
         path
     };
-    let keys = issuer.jwks.as_deref().map(normalize_keys).transpose();
-    let keys = keys.map_err(|error| format!("jwks is not a public key set: {error}"))?;
-    let keys = keys.map(|keys| mount(keys_file(&issuer.name), keys));
-    let trusted = issuer.certificate_authority.as_deref();
-    let trusted = trusted.map(Certificate::read);
+    let keys = issuer
+        .jwks
+        .as_deref()
+        .map(normalize_keys)
+        .transpose()
+        .map_err(|error| format!("jwks is not a public key set: {error}"))?
+        .map(|keys| mount(keys_file(&issuer.name), keys));
+    let trusted = issuer
+        .certificate_authority
+        .as_deref()
+        .map(Certificate::read);
     if trusted.as_ref().is_some_and(Vec::is_empty) {
         return Err("certificateAuthority has no certificate in PEM form".to_owned());
     }
-    let trusted = trusted.map(|trusted| trusted.iter().map(Certificate::pem).collect());
-    let trusted = trusted.map(|trusted| mount(format!("{}.crt", issuer.name), trusted));
+    let trusted = trusted
+        .map(|trusted| trusted.iter().map(Certificate::pem).collect())
+        .map(|trusted| mount(format!("{}.crt", issuer.name), trusted));
+
     let mut entry = json!({
         "name": issuer.name,
         "url": issuer.url,
@@ -202,15 +217,15 @@ fn render_issuer(issuer: &Issuer, before: &[Issuer]) -> Result<(Value, Files), S
 /// are refused, and members still start.
 fn render_issuers(
     cluster: &Cluster,
-    seen: &SettingsSeen,
+    observed: &ObservedSettings,
 ) -> (Files, Option<(bool, ConditionReason)>) {
     let auth = cluster.spec.auth.clone().unwrap_or_default();
     let mut problem = None;
     let kubernetes = auth.service_accounts.as_ref().and_then(|accounts| {
-        let found = match seen.kubernetes.clone()? {
+        let found = match observed.kubernetes.clone()? {
             Ok(found) => Some(found),
             Err(error) => {
-                let previous = seen.map.as_ref().and_then(|map| previous_issuer(&map.files));
+                let previous = observed.map.as_ref().and_then(|map| previous_issuer(&map.files));
                 let (reason, effect) = match previous {
                     Some(_) => ("KeysStale", "Members keep the previous keys"),
                     None => ("KeysUnavailable", "Their tokens are refused"),
@@ -235,12 +250,15 @@ fn render_issuers(
             ..Issuer::default()
         })
     });
-    let (mut files, mut entries, mut accepted) = (Files::new(), Vec::new(), Vec::new());
+
+    let mut files = Files::new();
+    let mut entries = Vec::new();
+    let mut accepted = Vec::new();
     for issuer in kubernetes.into_iter().chain(auth.issuers) {
         match render_issuer(&issuer, &accepted) {
-            Ok((entry, more)) => {
+            Ok((entry, issuer_files)) => {
                 entries.push(entry);
-                files.extend(more);
+                files.extend(issuer_files);
                 accepted.push(issuer);
             }
             Err(error) => {
@@ -250,6 +268,7 @@ fn render_issuers(
             }
         }
     }
+
     let listed = json!({ "issuers": entries });
     files.insert(ISSUERS_FILE.to_owned(), format!("{listed:#}\n"));
     (files, problem)
@@ -263,9 +282,9 @@ fn write_bytes(limits: &Limits, rule: &mut Value) -> Result<(), String> {
     ] {
         let Some(size) = size else { continue };
         // A limit of a few bytes is a forgotten unit, or 10m for 10Mi.
-        let bytes = quantity::bytes(size).filter(|bytes| *bytes >= MIN_LIMIT_BYTES);
-        let bytes =
-            bytes.ok_or_else(|| format!("{field} is at least 1Ki. Write a size such as 10Mi"))?;
+        let bytes = quantity::bytes(size)
+            .filter(|bytes| *bytes >= MIN_LIMIT_BYTES)
+            .ok_or_else(|| format!("{field} is at least 1Ki. Write a size such as 10Mi"))?;
         rule[field] = json!(bytes);
     }
     Ok(())
@@ -274,55 +293,65 @@ fn write_bytes(limits: &Limits, rule: &mut Value) -> Result<(), String> {
 /// The limits as the server reads them. This checks what the server would refuse and the schema cannot say.
 fn render_limits(limits: &ClientLimits) -> Result<Value, String> {
     let mut file = json!(limits);
-    for (at, rule) in limits.clients.iter().enumerate() {
+    for (index, rule) in limits.clients.iter().enumerate() {
         let matches = |earlier: &str| match earlier.strip_suffix('*') {
             Some(start) => rule.name != ROOT && rule.name.starts_with(start),
             None => earlier == rule.name,
         };
-        let mut earlier = limits.clients[..at].iter();
+        let mut earlier = limits.clients[..index].iter();
         if let Some(first) = earlier.position(|earlier| matches(&earlier.name)) {
             return Err(format!(
-                "clients[{at}] never applies, because clients[{first}] matches first. Move it up"
+                "clients[{index}] never applies, because clients[{first}] matches first. Move it up"
             ));
         }
-        let written = write_bytes(&rule.limits, &mut file["clients"][at]);
-        written.map_err(|error| format!("clients[{at}].{error}"))?;
+        let written = write_bytes(&rule.limits, &mut file["clients"][index]);
+        written.map_err(|error| format!("clients[{index}].{error}"))?;
     }
-    for (at, rule) in limits.prefixes.iter().enumerate() {
-        let mut earlier = limits.prefixes[..at].iter();
+    for (index, rule) in limits.prefixes.iter().enumerate() {
+        let mut earlier = limits.prefixes[..index].iter();
         if let Some(first) = earlier.position(|earlier| earlier.prefix == rule.prefix) {
             return Err(format!(
-                "prefixes[{at}] has the prefix of prefixes[{first}]. Join the two"
+                "prefixes[{index}] has the prefix of prefixes[{first}]. Join the two"
             ));
         }
-        let written = write_bytes(&rule.limits, &mut file["prefixes"][at]);
-        written.map_err(|error| format!("prefixes[{at}].{error}"))?;
+        let written = write_bytes(&rule.limits, &mut file["prefixes"][index]);
+        written.map_err(|error| format!("prefixes[{index}].{error}"))?;
     }
     Ok(file)
 }
 
 /// Such a rule may be from before an upgrade, or be meant as it stands. So the limits apply, and the cluster stays ready.
-fn report_unmatchable(file: &str) -> Option<(bool, ConditionReason)> {
-    let problem = Rules::parse(file.as_bytes()).ok()?.find_unmatchable()?;
+fn report_unmatchable(
+    file: &str,
+    find_unmatchable: FindUnmatchable,
+) -> Option<(bool, ConditionReason)> {
+    let problem = find_unmatchable(file)?;
     let message = format!("spec.clientLimits.{problem}");
     Some((true, ConditionReason::new("LimitNeverMatches", message)))
 }
 
 /// The entries of the ConfigMap, and what is wrong with the spec. Both files are always there, because a member may
 /// still have the flags of an earlier spec.
-fn render(cluster: &Cluster, seen: &SettingsSeen) -> (Files, Option<(bool, ConditionReason)>) {
-    let (mut files, mut problem) = render_issuers(cluster, seen);
+fn render(
+    cluster: &Cluster,
+    observed: &ObservedSettings,
+    find_unmatchable: FindUnmatchable,
+) -> (Files, Option<(bool, ConditionReason)>) {
+    let (mut files, mut problem) = render_issuers(cluster, observed);
     let limits = cluster.spec.client_limits.clone().unwrap_or_default();
     let text = match render_limits(&limits) {
         Ok(limits) => {
             let text = format!("{limits:#}\n");
-            problem = problem.or_else(|| report_unmatchable(&text));
+            problem = problem.or_else(|| report_unmatchable(&text, find_unmatchable));
             text
         }
         Err(error) => {
             let message = format!("spec.clientLimits.{error}. Members keep their previous limits");
             problem = Some((false, ConditionReason::new("InvalidLimits", message)));
-            let previous = seen.map.as_ref().and_then(|map| map.files.get(LIMITS_FILE));
+            let previous = observed
+                .map
+                .as_ref()
+                .and_then(|map| map.files.get(LIMITS_FILE));
             previous.cloned().unwrap_or_else(|| "{}\n".to_owned())
         }
     };
@@ -331,26 +360,29 @@ fn render(cluster: &Cluster, seen: &SettingsSeen) -> (Files, Option<(bool, Condi
 }
 
 /// The next write to Kubernetes. The ConfigMap stays, without issuers and limits, while a pod may mount it.
-fn next_step(cluster: &Cluster, seen: &SettingsSeen, files: Files) -> Option<Step> {
-    let is_mounted = seen.pods.iter().any(|pod| pod.mounts);
+fn next_step(cluster: &Cluster, observed: &ObservedSettings, files: Files) -> Option<Step> {
+    let is_mounted = observed.pods.iter().any(|pod| pod.mounts);
     let is_needed = cluster.spec.needs_access_files() || is_mounted;
-    let map = match &seen.map {
+    let map = match &observed.map {
         Some(map) if !map.is_own => return None,
         Some(map) => map,
         None => {
-            let replaces = None;
-            return is_needed.then_some(Step::WriteMap { files, replaces });
+            return is_needed.then_some(Step::WriteMap {
+                files,
+                replaces: None,
+            });
         }
     };
-    if !is_needed && seen.are_sets_updated {
-        return Some(Step::DeleteMap(map.target.clone()));
+    if !is_needed && observed.are_sets_updated {
+        return Some(Step::DeleteMap(map.preconditions.clone()));
     }
     if map.files != files {
-        let replaces = Some(map.target.clone());
+        let replaces = Some(map.preconditions.clone());
         return Some(Step::WriteMap { files, replaces });
     }
+
     let hash = hash(&json!(files));
-    let mut pods = seen.pods.iter();
+    let mut pods = observed.pods.iter();
     let pod = pods.find(|pod| pod.mounts && pod.announced.as_ref() != Some(&hash))?;
     Some(Step::Announce {
         pod: pod.name.clone(),
@@ -360,14 +392,19 @@ fn next_step(cluster: &Cluster, seen: &SettingsSeen, files: Files) -> Option<Ste
 }
 
 /// The changes that enable or disable authentication, or why that is not safe.
-fn switch(cluster: &Cluster, auth: &Auth, store: &Store) -> Result<Vec<Change>, ConditionReason> {
+fn switch_authentication(
+    cluster: &Cluster,
+    auth: &Auth,
+    store: &Store,
+) -> Result<Vec<Change>, ConditionReason> {
     match (auth.enabled, store.version.enabled) {
         (false, true) => return Ok(vec![Change::Disable]),
         (true, false) => {}
         _ => return Ok(Vec::new()),
     }
+
     // Only its certificate identifies the operator. While members accept both, it may still go back to plaintext.
-    if !cluster.names.secure || cluster.names.both {
+    if !cluster.names.secure || cluster.names.accepts_tls_and_plaintext {
         let message = "authentication needs TLS, and is not enabled yet. Set spec.tls.enabled to true, and complete \
                        the change that the condition TLSReady describes";
         return Err(ConditionReason::new("TLSRequired", message));
@@ -384,6 +421,7 @@ fn switch(cluster: &Cluster, auth: &Auth, store: &Store) -> Result<Vec<Change>, 
         );
         return Err(ConditionReason::new("OperatorNotRoot", message));
     }
+
     let root = || ROOT.to_owned();
     let needed = [
         (store.user(ROOT).is_none(), Change::AddUser(root(), None)),
@@ -391,25 +429,30 @@ fn switch(cluster: &Cluster, auth: &Auth, store: &Store) -> Result<Vec<Change>, 
         (!is_root(ROOT), Change::GrantRole(root(), root())),
         (true, Change::Enable),
     ];
-    let needed = needed.into_iter();
     Ok(needed
+        .into_iter()
         .filter_map(|(is_needed, change)| is_needed.then_some(change))
         .collect())
 }
 
 /// Plans for `spec.auth` and `spec.clientLimits`.
-pub fn plan_settings(cluster: &Cluster, seen: &SettingsSeen) -> SettingsPlan {
-    let (files, problem) = render(cluster, seen);
-    let step = next_step(cluster, seen, files);
+pub fn plan_settings(
+    cluster: &Cluster,
+    observed: &ObservedSettings,
+    find_unmatchable: FindUnmatchable,
+) -> SettingsPlan {
+    let (files, problem) = render(cluster, observed, find_unmatchable);
+    let step = next_step(cluster, observed, files);
     let auth = cluster.spec.auth.as_ref();
     let switched = auth.map_or(Ok(Vec::new()), |auth| {
         let store = cluster.store.as_ref().map_err(Clone::clone)?;
-        switch(cluster, auth, store)
+        switch_authentication(cluster, auth, store)
     });
-    let waits = |message: &str| Some((false, ConditionReason::new("Applying", message)));
+
+    let applying = |message: &str| Some((false, ConditionReason::new("Applying", message)));
     let flags = access_file_flags(&cluster.spec);
-    let reads_files = |pod: &PodSeen| flags.iter().all(|flag| pod.flags.contains(flag));
-    let map = seen.map.as_ref();
+    let reads_files = |pod: &ObservedPod| flags.iter().all(|flag| pod.flags.contains(flag));
+    let map = observed.map.as_ref();
     let condition = match (auth, &switched) {
         _ if cluster.spec.needs_access_files() && map.is_some_and(|map| !map.is_own) => {
             let message = format!(
@@ -425,9 +468,9 @@ pub fn plan_settings(cluster: &Cluster, seen: &SettingsSeen) -> SettingsPlan {
                 let message = "spec.auth is not set, so authentication stays as it is";
                 (true, ConditionReason::new("NotManaged", message))
             }),
-        (_, Err(because)) => Some((false, because.clone())),
-        (_, Ok(changes)) if !changes.is_empty() => waits("enabling or disabling authentication"),
-        _ if !seen.pods.iter().all(reads_files) => waits(
+        (_, Err(reason)) => Some((false, reason.clone())),
+        (_, Ok(changes)) if !changes.is_empty() => applying("enabling or disabling authentication"),
+        _ if !observed.pods.iter().all(reads_files) => applying(
             "members read issuers and limits once they are restarted: see the condition MembersUpdated",
         ),
         _ if problem.is_some() => problem,
@@ -444,6 +487,7 @@ pub fn plan_settings(cluster: &Cluster, seen: &SettingsSeen) -> SettingsPlan {
             Some((true, ConditionReason::new("AuthenticationOff", message)))
         }
     };
+
     SettingsPlan {
         step,
         changes: switched.unwrap_or_default(),

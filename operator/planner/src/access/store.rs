@@ -1,33 +1,11 @@
-//! etcd's users and roles: their observed state, the changes to it, and the gRPC calls for both.
+//! etcd's users and roles: their observed state, and the changes to it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    future::Future,
-    time::Duration,
 };
 
 use crds::users::Access;
-use proto::{
-    authpb::{Permission, UserAddOptions, permission::Type},
-    etcdserverpb::{
-        AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
-        AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
-        AuthRoleRevokePermissionRequest, AuthStatusRequest, AuthUserAddRequest,
-        AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
-        AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
-        AuthenticateRequest, auth_client::AuthClient,
-    },
-};
-use tonic::{Response, Status};
-
-use crate::{
-    etcd::{Grpc, Traced},
-    pki::connect::ConnectionSettings,
-};
-
-/// Timeout of a call. Each one goes through the log, and some hash a password.
-const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A password. Logs do not show it.
 #[derive(Clone, PartialEq, Eq)]
@@ -50,7 +28,8 @@ pub struct Keys {
 
 impl fmt::Display for Keys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (key, end) = (self.key.escape_ascii(), self.end.escape_ascii());
+        let key = self.key.escape_ascii();
+        let end = self.end.escape_ascii();
         match self.end[..] {
             [] => write!(f, "the key {key}"),
             [0] => write!(f, "the keys from {key}"),
@@ -174,205 +153,6 @@ impl fmt::Display for Change {
                 write!(f, "grant {access:?} on {keys} to the role {role}")
             }
             Self::Forbid(role, keys) => write!(f, "revoke {keys} from the role {role}"),
-        }
-    }
-}
-
-/// Opens connections for the calls about users and roles.
-pub trait Connect: Send + Sync + 'static {
-    /// A connection.
-    type Session: Session;
-    /// Connects to the member with this pod IP.
-    fn connect(
-        &self,
-        settings: &ConnectionSettings,
-        address: &str,
-    ) -> impl Future<Output = Result<Self::Session, String>> + Send;
-}
-
-/// A connection to one member. All reads are linearizable.
-pub trait Session: Send + Sync {
-    /// Reads the current version.
-    fn version(&self) -> impl Future<Output = Result<Version, String>> + Send;
-    /// Lists all users and roles.
-    fn names(&self) -> impl Future<Output = Result<AllNames, String>> + Send;
-    /// Reads the roles of a user; `None` if it does not exist.
-    fn user(&self, name: &str) -> impl Future<Output = Result<Option<Vec<String>>, String>> + Send;
-    /// Reads the permissions of a role; `None` if it does not exist.
-    fn role(&self, name: &str) -> impl Future<Output = Result<Option<Grants>, String>> + Send;
-    /// Logs in as an existing user. Authentication must be enabled.
-    fn check_password(
-        &self,
-        user: &str,
-        password: &Password,
-    ) -> impl Future<Output = Result<PasswordCheck, String>> + Send;
-    /// Makes a change.
-    fn change(&self, change: &Change) -> impl Future<Output = Result<(), String>> + Send;
-}
-
-/// The gRPC implementation of [`Session`].
-pub struct GrpcSession(Traced);
-
-impl Connect for Grpc {
-    type Session = GrpcSession;
-
-    async fn connect(
-        &self,
-        settings: &ConnectionSettings,
-        address: &str,
-    ) -> Result<GrpcSession, String> {
-        let channel = self.open(settings, address, CALL_TIMEOUT).await?;
-        Ok(GrpcSession(channel))
-    }
-}
-
-impl GrpcSession {
-    fn client(&self) -> AuthClient<Traced> {
-        AuthClient::new(self.0.clone())
-    }
-}
-
-/// The response, or the message of the error.
-fn response<T>(result: Result<Response<T>, Status>) -> Result<T, String> {
-    let result = result.map(Response::into_inner);
-    result.map_err(|status| status.message().to_owned())
-}
-
-/// Maps "user name not found" and "role name not found" to `None`. etcd distinguishes errors only by their text.
-fn found<T>(result: Result<Response<T>, Status>) -> Result<Option<T>, String> {
-    match response(result) {
-        Err(error) if error.contains("name not found") => Ok(None),
-        result => result.map(Some),
-    }
-}
-
-fn done<T>(result: Result<Response<T>, Status>) -> Result<(), String> {
-    response(result).map(drop)
-}
-
-impl Session for GrpcSession {
-    async fn version(&self) -> Result<Version, String> {
-        let status = response(self.client().auth_status(AuthStatusRequest {}).await)?;
-        Ok(Version {
-            cluster_id: status.header.unwrap_or_default().cluster_id,
-            enabled: status.enabled,
-            revision: status.auth_revision,
-        })
-    }
-
-    async fn names(&self) -> Result<AllNames, String> {
-        let users = response(self.client().user_list(AuthUserListRequest {}).await)?;
-        let roles = response(self.client().role_list(AuthRoleListRequest {}).await)?;
-        Ok(AllNames {
-            users: users.users.into_iter().collect(),
-            roles: roles.roles.into_iter().collect(),
-        })
-    }
-
-    async fn user(&self, name: &str) -> Result<Option<Vec<String>>, String> {
-        let name = name.to_owned();
-        let user = found(self.client().user_get(AuthUserGetRequest { name }).await)?;
-        Ok(user.map(|user| user.roles))
-    }
-
-    async fn role(&self, name: &str) -> Result<Option<Grants>, String> {
-        let role = name.to_owned();
-        let role = found(self.client().role_get(AuthRoleGetRequest { role }).await)?;
-        let grant = |permission: Permission| {
-            let access = Type::try_from(permission.perm_type).ok();
-            let access = access.map(|access| match access {
-                Type::Read => Access::Read,
-                Type::Write => Access::Write,
-                Type::Readwrite => Access::ReadWrite,
-            });
-            let (key, end) = (permission.key.into(), permission.range_end.into());
-            (Keys { key, end }, access)
-        };
-        Ok(role.map(|role| role.perm.into_iter().map(grant).collect()))
-    }
-
-    async fn check_password(
-        &self,
-        user: &str,
-        password: &Password,
-    ) -> Result<PasswordCheck, String> {
-        let request = AuthenticateRequest {
-            name: user.to_owned(),
-            password: password.0.clone(),
-        };
-        match done(self.client().authenticate(request).await) {
-            Ok(()) => Ok(PasswordCheck::Matches),
-            Err(error) if error.contains("no password user") => Ok(PasswordCheck::Impossible),
-            Err(error) if error.contains("authentication failed") => Ok(PasswordCheck::Differs),
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn change(&self, change: &Change) -> Result<(), String> {
-        let mut client = self.client();
-        let new_password = |name, password| AuthUserChangePasswordRequest {
-            name,
-            password,
-            ..AuthUserChangePasswordRequest::default()
-        };
-        match change.clone() {
-            Change::Enable => done(client.auth_enable(AuthEnableRequest {}).await),
-            Change::Disable => done(client.auth_disable(AuthDisableRequest {}).await),
-            Change::AddUser(name, password) => {
-                let no_password = password.is_none();
-                let request = AuthUserAddRequest {
-                    name,
-                    password: password.map(|password| password.0).unwrap_or_default(),
-                    options: Some(UserAddOptions { no_password }),
-                    ..AuthUserAddRequest::default()
-                };
-                done(client.user_add(request).await)
-            }
-            Change::DeleteUser(name) => {
-                done(client.user_delete(AuthUserDeleteRequest { name }).await)
-            }
-            Change::SetPassword(name, Password(password)) => {
-                let request = new_password(name, password);
-                done(client.user_change_password(request).await)
-            }
-            Change::DiscardPassword(name) => {
-                let request = new_password(name, hex::encode(rand::random::<[u8; 32]>()));
-                done(client.user_change_password(request).await)
-            }
-            Change::GrantRole(user, role) => {
-                let request = AuthUserGrantRoleRequest { user, role };
-                done(client.user_grant_role(request).await)
-            }
-            Change::RevokeRole(name, role) => {
-                let request = AuthUserRevokeRoleRequest { name, role };
-                done(client.user_revoke_role(request).await)
-            }
-            Change::AddRole(name) => done(client.role_add(AuthRoleAddRequest { name }).await),
-            Change::DeleteRole(role) => {
-                done(client.role_delete(AuthRoleDeleteRequest { role }).await)
-            }
-            Change::Permit(name, Keys { key, end }, access) => {
-                let access = match access {
-                    Access::Read => Type::Read,
-                    Access::Write => Type::Write,
-                    Access::ReadWrite => Type::Readwrite,
-                };
-                let perm = Some(Permission {
-                    perm_type: access.into(),
-                    key: key.into(),
-                    range_end: end.into(),
-                });
-                let request = AuthRoleGrantPermissionRequest { name, perm };
-                done(client.role_grant_permission(request).await)
-            }
-            Change::Forbid(role, Keys { key, end }) => {
-                let request = AuthRoleRevokePermissionRequest {
-                    role,
-                    key: key.into(),
-                    range_end: end.into(),
-                };
-                done(client.role_revoke_permission(request).await)
-            }
         }
     }
 }

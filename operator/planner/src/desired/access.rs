@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::Desired;
 
 /// The name of a pod's volume with the ConfigMap of issuers and limits.
-pub(crate) const ACCESS_VOLUME: &str = "access";
+pub const ACCESS_VOLUME: &str = "access";
 /// Its mount path. No subPath is used: the kubelet never refreshes a file that is mounted alone.
 pub(crate) const ACCESS_FOLDER: &str = "/access";
 /// The file of issuers in the ConfigMap.
@@ -80,13 +80,13 @@ mod tests {
         let plain = template(Value::Null);
         assert_eq!(template(json!({ "enabled": true })), plain);
         let one = template(json!({ "serviceAccounts": {} }));
-        assert_ne!(one.spec, plain.spec);
+        assert_ne!(one.spec_hash, plain.spec_hash);
         let issuer = json!({ "name": "a", "url": "https://a.example", "audiences": ["b"] });
         assert_eq!(template(json!({ "issuers": [issuer] })), one);
     }
 
     #[test]
-    fn limits_are_a_file_and_the_audit_stream_is_flags() {
+    fn limits_and_audit_set_their_flags() {
         let flags = |spec: Value| {
             let spec = serde_json::from_value(spec).unwrap();
             with(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crds::{
     EtcdBackup,
-    backup::{ArchiveVolume, Backup, Moment},
+    backup::{ArchiveVolume, Backup, Bucket, Moment},
 };
 use k8s_openapi::api::{
     apps::v1::Deployment,
@@ -12,15 +12,16 @@ use k8s_openapi::api::{
 };
 use serde_json::{Value, json};
 
-use super::{Desired, VOLUME, claim_spec, hash, mark_wanted, parse_object, value};
 use crate::{
-    Error,
-    backup::{Location, Store},
+    archive::{Location, Store},
     names::{
         ARCHIVE, ARCHIVER_COMPONENT, BACKUP_OF, BASE, CLUSTER_UID, COMPONENT, METRICS_PORT,
-        SERVING, TASK_COMPONENT, TEMPLATE_HASH,
+        SERVING, Side, TASK_COMPONENT, TEMPLATE_HASH,
     },
-    pki::Side,
+};
+
+use super::{
+    Desired, SpecError, VOLUME, annotate_desired_hash, claim_spec, hash, parse_object, value,
 };
 
 const DEFAULT_KEEP: &str = "336h";
@@ -53,72 +54,76 @@ impl PodParts {
             ..Self::default()
         };
         match &location.store {
-            Store::Volume(claim) => {
-                parts.add_flag("archive", format!("/archive/{}", location.path));
-                parts.add_mount(
-                    "archive",
-                    "/archive",
-                    json!({ "persistentVolumeClaim": { "claimName": claim } }),
-                );
-                // Most volumes attach to one node at a time. The scheduler lets the first of these pods choose it.
-                parts.labels.insert(ARCHIVE.to_owned(), hash(&json!(claim)));
-                let term = json!({
-                    "topologyKey": "kubernetes.io/hostname",
-                    "labelSelector": { "matchLabels": parts.labels },
-                });
-                parts.spec["affinity"]["podAffinity"] =
-                    json!({ "requiredDuringSchedulingIgnoredDuringExecution": [term] });
-            }
+            Store::Volume(claim) => parts.use_volume(claim, &location.path),
             Store::Bucket(bucket) => {
                 parts.add_flag("archive", location);
-                let ca = bucket
-                    .ca_secret_ref
-                    .as_ref()
-                    .map(|secret| parts.mount_secret("store-ca", &secret.name, "ca.crt"));
-                let proxy = bucket.proxy.as_ref();
-                let url = proxy.map(|proxy| proxy.url.as_str());
-                let no_proxy = proxy.map(|proxy| {
-                    let services = [".svc".to_owned(), format!(".svc.{cluster_domain}")];
-                    [&services[..], &proxy.no_proxy].concat().join(",")
-                });
-                for (name, setting) in [
-                    ("AWS_REGION", bucket.region.as_deref()),
-                    ("AWS_ENDPOINT_URL", bucket.endpoint.as_deref()),
-                    ("AWS_SSE_KMS_KEY_ID", bucket.kms_key_id.as_deref()),
-                    (
-                        "AWS_S3_ADDRESSING_STYLE",
-                        bucket.virtual_hosted.then_some("virtual"),
-                    ),
-                    ("AWS_CA_BUNDLE", ca.as_deref()),
-                    ("HTTPS_PROXY", url),
-                    ("HTTP_PROXY", url),
-                    ("NO_PROXY", no_proxy.as_deref()),
-                ] {
-                    parts
-                        .env
-                        .extend(setting.map(|setting| json!({ "name": name, "value": setting })));
-                }
-                if let Some(secret) = &bucket.credentials_secret_ref {
-                    parts.env.extend(CREDENTIALS.map(|(key, optional)| {
-                        let entry =
-                            json!({ "name": secret.name, "key": key, "optional": optional });
-                        json!({ "name": key, "valueFrom": { "secretKeyRef": entry } })
-                    }));
-                }
-                if let Some(account) = &bucket.service_account_name {
-                    parts.spec["serviceAccountName"] = json!(account);
-                }
+                parts.use_bucket(bucket, cluster_domain);
             }
         }
+
         if let Some(secret) = &location.key_secret {
             let file = parts.mount_secret("encryption", secret, "key");
             parts.add_flag("encryption-key-file", file);
         }
-        for (at, secret) in location.former_key_secrets.iter().enumerate() {
-            let file = parts.mount_secret(&format!("former-key-{at}"), secret, "key");
+        for (index, secret) in location.former_key_secrets.iter().enumerate() {
+            let file = parts.mount_secret(&format!("former-key-{index}"), secret, "key");
             parts.add_flag("former-encryption-key-file", file);
         }
         parts
+    }
+
+    /// Mounts the PVC of the archive.
+    fn use_volume(&mut self, claim: &str, path: &str) {
+        self.add_flag("archive", format!("/archive/{path}"));
+        let source = json!({ "persistentVolumeClaim": { "claimName": claim } });
+        self.add_mount("archive", "/archive", source);
+
+        // Most volumes attach to one node at a time. The scheduler lets the first of these pods choose it.
+        self.labels.insert(ARCHIVE.to_owned(), hash(&json!(claim)));
+        let term = json!({
+            "topologyKey": "kubernetes.io/hostname",
+            "labelSelector": { "matchLabels": self.labels },
+        });
+        self.spec["affinity"]["podAffinity"] =
+            json!({ "requiredDuringSchedulingIgnoredDuringExecution": [term] });
+    }
+
+    /// Sets the environment variables and the service account for a bucket.
+    fn use_bucket(&mut self, bucket: &Bucket, cluster_domain: &str) {
+        let ca_file = bucket
+            .ca_secret_ref
+            .as_ref()
+            .map(|secret| self.mount_secret("store-ca", &secret.name, "ca.crt"));
+        let proxy = bucket.proxy.as_ref();
+        let proxy_url = proxy.map(|proxy| proxy.url.as_str());
+        let no_proxy = proxy.map(|proxy| {
+            let services = [".svc".to_owned(), format!(".svc.{cluster_domain}")];
+            [&services[..], &proxy.no_proxy].concat().join(",")
+        });
+        let addressing_style = bucket.virtual_hosted.then_some("virtual");
+        for (name, setting) in [
+            ("AWS_REGION", bucket.region.as_deref()),
+            ("AWS_ENDPOINT_URL", bucket.endpoint.as_deref()),
+            ("AWS_SSE_KMS_KEY_ID", bucket.kms_key_id.as_deref()),
+            ("AWS_S3_ADDRESSING_STYLE", addressing_style),
+            ("AWS_CA_BUNDLE", ca_file.as_deref()),
+            ("HTTPS_PROXY", proxy_url),
+            ("HTTP_PROXY", proxy_url),
+            ("NO_PROXY", no_proxy.as_deref()),
+        ] {
+            let variable = setting.map(|setting| json!({ "name": name, "value": setting }));
+            self.env.extend(variable);
+        }
+
+        if let Some(secret) = &bucket.credentials_secret_ref {
+            self.env.extend(CREDENTIALS.map(|(key, optional)| {
+                let entry = json!({ "name": secret.name, "key": key, "optional": optional });
+                json!({ "name": key, "valueFrom": { "secretKeyRef": entry } })
+            }));
+        }
+        if let Some(account) = &bucket.service_account_name {
+            self.spec["serviceAccountName"] = json!(account);
+        }
     }
 
     fn add_flag(&mut self, name: &str, setting: impl std::fmt::Display) {
@@ -148,7 +153,7 @@ impl Desired<'_> {
         backup: &Backup,
         secrets: &str,
         stopped: bool,
-    ) -> Result<Deployment, Error> {
+    ) -> Result<Deployment, SpecError> {
         let mut parts = self.client_parts("run", backup);
         parts.add_flag(
             "listen-metrics-url",
@@ -170,16 +175,18 @@ impl Desired<'_> {
                 .args
                 .extend(count.map(|count| format!("--keep-{flag}={count}")));
         }
+
         let mut template = self.pod_template(parts, ARCHIVER_COMPONENT);
         let container = &mut template["spec"]["containers"][0];
-        let page = json!({ "path": "/livez", "port": "metrics" });
+        let livez = json!({ "path": "/livez", "port": "metrics" });
         container["ports"] = json!([{ "name": "metrics", "containerPort": METRICS_PORT }]);
         container["readinessProbe"] =
-            json!({ "httpGet": page, "periodSeconds": 5, "timeoutSeconds": 5 });
+            json!({ "httpGet": livez, "periodSeconds": 5, "timeoutSeconds": 5 });
         container["livenessProbe"] =
-            json!({ "httpGet": page, "timeoutSeconds": 5, "failureThreshold": 18 });
+            json!({ "httpGet": livez, "timeoutSeconds": 5, "failureThreshold": 18 });
         template["metadata"]["annotations"][TEMPLATE_HASH] =
             json!(hash(&json!([template, secrets])));
+
         let mut deployment = json!({
             "metadata": self.metadata(self.names.archiver(), &self.names.labels()),
             "spec": {
@@ -191,12 +198,15 @@ impl Desired<'_> {
                 "template": template,
             },
         });
-        mark_wanted(&mut deployment);
+        annotate_desired_hash(&mut deployment);
         parse_object("the archiver", deployment)
     }
 
     /// The PVC of the archive. It has no owner: backups outlive their cluster.
-    pub fn archive_volume(&self, volume: &ArchiveVolume) -> Result<PersistentVolumeClaim, Error> {
+    pub fn archive_volume(
+        &self,
+        volume: &ArchiveVolume,
+    ) -> Result<PersistentVolumeClaim, SpecError> {
         let claim = json!({
             "metadata": { "name": self.names.archiver(), "labels": { BACKUP_OF: self.names.cluster } },
             "spec": claim_spec(&value(&volume.size), volume.storage_class_name.as_deref()),
@@ -205,13 +215,13 @@ impl Desired<'_> {
     }
 
     /// A pod that takes one base.
-    pub fn backup_pod(&self, name: &str, backup: &Backup) -> Result<Pod, Error> {
+    pub fn backup_pod(&self, name: &str, backup: &Backup) -> Result<Pod, SpecError> {
         self.task_pod(name, self.client_parts("now", backup))
     }
 
     /// A pod that lists the archive, which the server of every release can do. Its result is its exit code, and after a
     /// failure the end of its log.
-    pub fn archive_check_pod(&self, name: &str, backup: &Backup) -> Result<Pod, Error> {
+    pub fn archive_check_pod(&self, name: &str, backup: &Backup) -> Result<Pod, SpecError> {
         let location = Location::of_backup(self.names, backup);
         let parts = PodParts::new("list", &location, &self.settings.cluster_domain);
         self.bare_pod(name, parts)
@@ -224,8 +234,9 @@ impl Desired<'_> {
         from: &Location,
         to: &Moment,
         keep_users: bool,
-    ) -> Result<Pod, Error> {
-        let (names, member) = (self.names, self.names.member(number));
+    ) -> Result<Pod, SpecError> {
+        let names = self.names;
+        let member = self.names.member(number);
         let mut parts = PodParts::new("restore", from, &self.settings.cluster_domain);
         parts.add_mount(
             "data",
@@ -242,6 +253,7 @@ impl Desired<'_> {
         parts.add_flag("initial-cluster-token", names.token());
         parts.add_flag("cluster-uid", &names.identity);
         parts.add_flag("keep-users", keep_users);
+
         let moment = [
             to.time.as_ref().map(|time| format!("--to={time}")),
             to.revision
@@ -256,7 +268,7 @@ impl Desired<'_> {
     }
 
     /// An EtcdBackup that represents a scheduled base, or requests one if `base` is `None`.
-    pub fn backup_request(&self, name: &str, base: Option<&str>) -> Result<EtcdBackup, Error> {
+    pub fn backup_request(&self, name: &str, base: Option<&str>) -> Result<EtcdBackup, SpecError> {
         let mut metadata = self.metadata(name.to_owned(), &self.names.labels());
         if let Some(base) = base {
             metadata["annotations"] = json!({ BASE: base });
@@ -278,6 +290,7 @@ impl Desired<'_> {
         }
         parts.add_flag("endpoints", names.endpoint(&names.service_host()));
         parts.add_flag("cluster", true);
+
         if names.tls_mode().has_certificates() {
             let sources = json!([
                 { "secret": { "name": names.archiver_secret() } },
@@ -292,6 +305,7 @@ impl Desired<'_> {
             parts.add_flag("cert", "/tls/tls.crt");
             parts.add_flag("key", "/tls/tls.key");
         }
+
         let scratch = backup.scratch.as_ref().map(|scratch| {
             let spec = claim_spec(&value(&scratch.size), scratch.storage_class_name.as_deref());
             json!({ "ephemeral": { "volumeClaimTemplate": { "spec": spec } } })
@@ -306,13 +320,13 @@ impl Desired<'_> {
     }
 
     /// A pod whose result is in its container's termination message.
-    fn task_pod(&self, name: &str, mut parts: PodParts) -> Result<Pod, Error> {
+    fn task_pod(&self, name: &str, mut parts: PodParts) -> Result<Pod, SpecError> {
         parts.add_flag("result-file", "/dev/termination-log");
         self.bare_pod(name, parts)
     }
 
     /// A bare pod instead of a Job: the planner decides about retries, and a sidecar would keep a Job from completing.
-    fn bare_pod(&self, name: &str, mut parts: PodParts) -> Result<Pod, Error> {
+    fn bare_pod(&self, name: &str, mut parts: PodParts) -> Result<Pod, SpecError> {
         parts.spec["restartPolicy"] = json!("Never");
         let mut pod = self.pod_template(parts, TASK_COMPONENT);
         pod["metadata"]["name"] = json!(name);

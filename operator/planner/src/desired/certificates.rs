@@ -10,12 +10,11 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::{
-    Error,
-    desired::{Desired, parse_object},
-    names::{SINCE, WANTED},
+    names::{DESIRED_HASH, SINCE, Side},
+    pki::CaBundles,
 };
 
-use super::{Side, Trust};
+use super::{Desired, SpecError, parse_object};
 
 /// The name of a pod's certificate volume.
 pub(crate) const VOLUME: &str = "certificates";
@@ -25,9 +24,10 @@ const FOLDER: &str = "/certificates";
 const MODE: i32 = 0o440;
 
 /// File contents by file name.
-pub(crate) type Files = BTreeMap<String, String>;
+pub type Files = BTreeMap<String, String>;
 
-pub(crate) fn secret_data(files: &Files) -> BTreeMap<String, ByteString> {
+/// The data of a Secret with these files.
+pub fn secret_data(files: &Files) -> BTreeMap<String, ByteString> {
     files
         .iter()
         .map(|(name, text)| (name.clone(), ByteString(text.clone().into_bytes())))
@@ -36,15 +36,15 @@ pub(crate) fn secret_data(files: &Files) -> BTreeMap<String, ByteString> {
 
 /// A hash of the files that the operator writes into a member's Secret, to detect manual edits. Entries that others add
 /// are ignored.
-pub(crate) fn digest(data: &BTreeMap<String, ByteString>) -> String {
-    let own = |name: &str| {
+pub fn digest(data: &BTreeMap<String, ByteString>) -> String {
+    let is_managed = |name: &str| {
         let stem = name.strip_suffix(".crt").or(name.strip_suffix(".key"));
         Side::ALL
             .iter()
             .any(|side| name == side.bundle_file() || stem == Some(side.leaf()))
     };
     let mut hash = Sha256::new();
-    for (name, bytes) in data.iter().filter(|(name, _)| own(name)) {
+    for (name, bytes) in data.iter().filter(|(name, _)| is_managed(name)) {
         for part in [name.as_bytes(), &bytes.0] {
             hash.update((part.len() as u64).to_be_bytes());
             hash.update(part);
@@ -55,13 +55,13 @@ pub(crate) fn digest(data: &BTreeMap<String, ByteString>) -> String {
 
 impl Desired<'_> {
     /// A Secret that the cluster owns.
-    pub(crate) fn secret(
+    pub fn secret(
         &self,
         name: String,
         r#type: &str,
         annotations: &BTreeMap<&str, String>,
         files: &Files,
-    ) -> Result<Secret, Error> {
+    ) -> Result<Secret, SpecError> {
         let mut metadata = self.metadata(name, &self.names.labels());
         metadata["annotations"] = json!(annotations);
         parse_object(
@@ -71,14 +71,14 @@ impl Desired<'_> {
     }
 
     /// The Secret with a member's certificates.
-    pub(crate) fn certificates(&self, number: i64, files: &Files) -> Result<Secret, Error> {
-        let annotations = BTreeMap::from([(WANTED, digest(&secret_data(files)))]);
+    pub fn certificates(&self, number: i64, files: &Files) -> Result<Secret, SpecError> {
+        let annotations = BTreeMap::from([(DESIRED_HASH, digest(&secret_data(files)))]);
         let name = self.names.certificates(number);
         self.secret(name, "Opaque", &annotations, files)
     }
 
     /// The ConfigMap with the CA bundles.
-    pub(crate) fn ca_config_map(&self, trust: &Trust) -> Result<ConfigMap, Error> {
+    pub fn ca_config_map(&self, trust: &CaBundles) -> Result<ConfigMap, SpecError> {
         let mut metadata = self.metadata(self.names.ca_config_map(), &self.names.labels());
         metadata["annotations"] = bundle_annotations(trust);
         parse_object(
@@ -89,13 +89,13 @@ impl Desired<'_> {
 
     /// The projected volume with a member's certificates and the CA bundles.
     pub(crate) fn certificates_volume(&self, number: i64) -> Value {
-        let own: Vec<Value> = Side::ALL
+        let items: Vec<Value> = Side::ALL
             .into_iter()
             .map(Side::leaf)
-            .flat_map(|leaf| ["crt", "key"].map(|end| format!("{leaf}.{end}")))
+            .flat_map(|leaf| ["crt", "key"].map(|extension| format!("{leaf}.{extension}")))
             .map(|file| json!({ "key": file, "path": file }))
             .collect();
-        let secret = json!({ "name": self.names.certificates(number), "items": own });
+        let secret = json!({ "name": self.names.certificates(number), "items": items });
         let trust = json!({ "name": self.names.ca_config_map() });
         json!({
             "name": VOLUME,
@@ -130,13 +130,18 @@ impl Desired<'_> {
 }
 
 /// The annotations of the ConfigMap with the CA bundles.
-pub(crate) fn bundle_annotations(trust: &Trust) -> Value {
+pub fn bundle_annotations(trust: &CaBundles) -> Value {
     let since = trust.since.map(|since| (SINCE, since.to_string()));
     json!(since.into_iter().collect::<BTreeMap<&str, String>>())
 }
 
 /// The data of the ConfigMap with the CA bundles.
-pub(crate) fn bundle_files(trust: &Trust) -> Files {
-    let files = Side::ALL.map(|side| (side.bundle_file().to_owned(), trust.of(side).to_owned()));
+pub fn bundle_files(trust: &CaBundles) -> Files {
+    let files = Side::ALL.map(|side| {
+        (
+            side.bundle_file().to_owned(),
+            trust.for_side(side).to_owned(),
+        )
+    });
     files.into()
 }

@@ -7,15 +7,14 @@ use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer};
 use serde_json::{Value, json};
 
 use crate::{
-    Error,
-    backup::bootstrap_source,
+    archive::bootstrap_source,
     names::{
         ARCHIVER_COMPONENT, CLIENT_PORT, CLUSTER_UID, COMPONENT, METRICS_PORT, PEER_PORT,
         TASK_COMPONENT,
     },
 };
 
-use super::{Desired, mark_wanted, parse_object, value};
+use super::{Desired, SpecError, annotate_desired_hash, parse_object, value};
 
 /// DNS ports. OpenShift's DNS servers listen on the second one.
 const DNS_PORTS: [i32; 2] = [53, 5353];
@@ -62,28 +61,33 @@ impl Desired<'_> {
 
     /// The NetworkPolicy of backup and restore pods. A policy cannot name a host, so it allows the ports of the store
     /// and its proxy at any address.
-    pub fn backup_policy(&self) -> Result<NetworkPolicy, Error> {
+    pub fn backup_policy(&self) -> Result<NetworkPolicy, SpecError> {
         let spec = self.spec;
-        let own = spec.backup.as_ref().and_then(|backup| backup.s3.as_ref());
-        let source = bootstrap_source(spec).and_then(|source| source.s3.as_ref());
+        let backup_bucket = spec.backup.as_ref().and_then(|backup| backup.s3.as_ref());
+        let source_bucket =
+            bootstrap_source(spec).and_then(|source_bucket| source_bucket.s3.as_ref());
+
         let members = json!({ "podSelector": { "matchLabels": self.names.pod_selector() } });
         let mut egress = vec![
             json!({ "to": [members], "ports": tcp_ports(&[CLIENT_PORT]) }),
             dns_rule(),
         ];
-        for bucket in own.into_iter().chain(source) {
+        for bucket in backup_bucket.into_iter().chain(source_bucket) {
             let url: Option<Uri> = bucket.endpoint.as_ref().and_then(|url| url.parse().ok());
             let port = url.map(|url| url.port_u16().map_or(HTTP_PORT, i32::from));
             // HTTPS is also needed for the token service of a web identity.
             let mut ports: Vec<i32> = port.into_iter().chain([HTTPS_PORT]).collect();
-            let proxy = bucket.proxy.as_ref();
-            let proxy: Option<Uri> = proxy.and_then(|proxy| proxy.url.parse().ok());
+            let proxy: Option<Uri> = bucket
+                .proxy
+                .as_ref()
+                .and_then(|proxy| proxy.url.parse().ok());
             ports.extend(proxy.map(|url| url.port_u16().map_or(HTTP_PORT, i32::from)));
             egress.push(json!({ "ports": tcp_ports(&ports) }));
         }
         if !spec.network_policy.egress_to.is_empty() {
             egress.push(json!({ "to": value(&spec.network_policy.egress_to) }));
         }
+
         let scrapers: Vec<Value> = match &spec.network_policy.metrics_from[..] {
             [] => vec![json!({ "namespaceSelector": {} })],
             peers => peers
@@ -92,6 +96,7 @@ impl Desired<'_> {
                 .chain([self.operator_peer()])
                 .collect(),
         };
+
         let mut policy = json!({
             "metadata": self.metadata(self.names.archiver(), &self.names.labels()),
             "spec": {
@@ -101,19 +106,24 @@ impl Desired<'_> {
                 "egress": egress,
             },
         });
-        mark_wanted(&mut policy);
+        annotate_desired_hash(&mut policy);
         parse_object("the NetworkPolicy of backups", policy)
     }
 
     /// The ports of the issuers whose keys members fetch, and of the collector of their audit stream. A discovery
     /// document may name a key set on another host, which has the default port as a rule.
-    fn outside_ports(&self) -> Vec<i32> {
+    fn external_ports(&self) -> Vec<i32> {
         let issuers = self.spec.auth.iter().flat_map(|auth| &auth.issuers);
         let ports = issuers
             .filter(|issuer| issuer.jwks.is_none())
             .flat_map(|issuer| {
-                let url = issuer.jwks_url.as_ref().or(issuer.discovery_url.as_ref());
-                let url: Option<Uri> = url.unwrap_or(&issuer.url).parse().ok();
+                let url: Option<Uri> = issuer
+                    .jwks_url
+                    .as_ref()
+                    .or(issuer.discovery_url.as_ref())
+                    .unwrap_or(&issuer.url)
+                    .parse()
+                    .ok();
                 let port = url
                     .and_then(|url| url.port_u16())
                     .map_or(HTTPS_PORT, i32::from);
@@ -127,7 +137,7 @@ impl Desired<'_> {
     }
 
     /// The members' NetworkPolicy. It always allows traffic from other members and from the operator.
-    pub fn network_policy(&self) -> Result<NetworkPolicy, Error> {
+    pub fn network_policy(&self) -> Result<NetworkPolicy, SpecError> {
         let settings = &self.spec.network_policy;
         let selector = json!({ "matchLabels": self.names.pod_selector() });
         let members = json!({ "podSelector": selector });
@@ -139,6 +149,7 @@ impl Desired<'_> {
                 .chain([members.clone(), operator.clone()])
                 .collect()
         };
+
         let mut clients = json!({ "ports": tcp_ports(&[CLIENT_PORT]) });
         if !settings.client_from.is_empty() {
             let backups = self
@@ -156,18 +167,20 @@ impl Desired<'_> {
         } else {
             from(&settings.metrics_from)
         };
+
         let mut egress = vec![
             json!({ "to": [members], "ports": tcp_ports(&[CLIENT_PORT, PEER_PORT]) }),
             dns_rule(),
         ];
         // A policy cannot name a host, so it allows these ports at any address.
-        let outside = self.outside_ports();
+        let outside = self.external_ports();
         if !outside.is_empty() {
             egress.push(json!({ "ports": tcp_ports(&outside) }));
         }
         if !settings.egress_to.is_empty() {
             egress.push(json!({ "to": value(&settings.egress_to) }));
         }
+
         let mut policy = json!({
             "metadata": self.metadata(self.names.network_policy(), &self.names.labels()),
             "spec": {
@@ -181,7 +194,7 @@ impl Desired<'_> {
                 "egress": egress,
             },
         });
-        mark_wanted(&mut policy);
+        annotate_desired_hash(&mut policy);
         parse_object("the NetworkPolicy", policy)
     }
 }
@@ -202,8 +215,11 @@ mod tests {
     type Pod = (&'static str, BTreeMap<String, String>);
 
     fn selects(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
-        let mut desired = selector.match_labels.iter().flatten();
-        desired.all(|(key, value)| labels.get(key) == Some(value))
+        selector
+            .match_labels
+            .iter()
+            .flatten()
+            .all(|(key, value)| labels.get(key) == Some(value))
     }
 
     fn is_peer(peer: &NetworkPolicyPeer, (namespace, labels): &Pod) -> bool {
@@ -211,12 +227,14 @@ mod tests {
             "kubernetes.io/metadata.name".to_owned(),
             (*namespace).to_owned(),
         );
-        let there = match &peer.namespace_selector {
+        let matches_namespace = match &peer.namespace_selector {
             Some(selector) => selects(selector, &BTreeMap::from([name])),
             None => *namespace == "prod",
         };
         let pod = peer.pod_selector.as_ref();
-        there && pod.is_none_or(|selector| selects(selector, labels)) && peer.ip_block.is_none()
+        matches_namespace
+            && pod.is_none_or(|selector| selects(selector, labels))
+            && peer.ip_block.is_none()
     }
 
     /// Whether a pod, or a client outside of Kubernetes (`None`), reaches a port of a member.
@@ -229,16 +247,16 @@ mod tests {
                 .into_iter()
                 .any(|open| open.port == Some(IntOrString::Int(port)));
             let from = rule.from.as_deref().unwrap_or_default();
-            let welcome = |peer| source.is_some_and(|source| is_peer(peer, source));
-            open && (from.is_empty() || from.iter().any(welcome))
+            let is_allowed_peer = |peer| source.is_some_and(|source| is_peer(peer, source));
+            open && (from.is_empty() || from.iter().any(is_allowed_peer))
         })
     }
 
     #[test]
     fn each_port_admits_only_its_clients() {
         let labels = |labels: &[(&str, &str)]| -> BTreeMap<String, String> {
-            let labels = labels.iter();
             labels
+                .iter()
                 .map(|(key, value)| (key.to_string(), value.to_string()))
                 .collect()
         };
@@ -256,6 +274,7 @@ mod tests {
         );
         let shop: Pod = ("shop", labels(&[("app", "shop")]));
         let prometheus: Pod = ("monitoring", labels(&[("app", "prometheus")]));
+
         let open: fn(&mut EtcdClusterSpec) = |_| {};
         let closed: fn(&mut EtcdClusterSpec) = |spec| {
             let only = |label: &str| NetworkPolicyPeer {
@@ -269,7 +288,10 @@ mod tests {
             spec.network_policy.client_from = vec![only("shop")];
             spec.network_policy.metrics_from = vec![only("prometheus")];
         };
-        let (client, peer, metrics) = (CLIENT_PORT, PEER_PORT, METRICS_PORT);
+
+        let client = CLIENT_PORT;
+        let peer = PEER_PORT;
+        let metrics = METRICS_PORT;
         for (spec, source, ports) in [
             (open, Some(&member), vec![client, peer, metrics]),
             (open, Some(&operator), vec![client, peer, metrics]),
@@ -289,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn members_reach_each_other_and_names() {
+    fn egress_allows_peers_and_dns() {
         let policy = with(|_| {}, |desired| desired.network_policy().unwrap());
         let spec = policy.spec.unwrap();
         assert_eq!(spec.policy_types.unwrap(), ["Ingress", "Egress"]);
@@ -322,7 +344,8 @@ mod tests {
             ),
             (json!({ "jwks": "{}" }), vec![]),
         ] {
-            (issuer["name"], issuer["url"]) = (json!("id"), json!(url));
+            issuer["name"] = json!("id");
+            issuer["url"] = json!(url);
             issuer["audiences"] = json!(["a"]);
             let auth = json!({ "serviceAccounts": {}, "issuers": [issuer] });
             let auth = serde_json::from_value(auth).unwrap();
@@ -333,14 +356,17 @@ mod tests {
         }
         let audit = serde_json::from_value(json!({ "otlpEndpoint": "http://a:4317" })).unwrap();
         assert_eq!(
-            with(|spec| spec.audit = audit, |desired| desired.outside_ports()),
+            with(
+                |spec| spec.audit = audit,
+                |desired| desired.external_ports()
+            ),
             [4317]
         );
     }
 
     #[test]
-    fn only_what_the_api_server_leaves_out_may_be_missing() {
-        let asked: fn(&mut EtcdClusterSpec) = |spec| {
+    fn omitted_empty_fields_are_no_drift() {
+        let configure: fn(&mut EtcdClusterSpec) = |spec| {
             let peer = json!({
                 "podSelector": { "matchExpressions":
                     [{ "key": "tier", "operator": "Exists", "values": [] }] },
@@ -351,9 +377,10 @@ mod tests {
                 .map(|peer| serde_json::from_value(peer).unwrap())
                 .into();
         };
-        let desired = with(asked, |desired| desired.network_policy().unwrap());
-        let mut kept = value(&desired);
-        let from = &mut kept["spec"]["ingress"][1]["from"];
+        let desired = with(configure, |desired| desired.network_policy().unwrap());
+
+        let mut stored = value(&desired);
+        let from = &mut stored["spec"]["ingress"][1]["from"];
         for (peer, field) in [
             ("/0/podSelector/matchExpressions/0", "values"),
             ("/0/namespaceSelector", "matchExpressions"),
@@ -362,17 +389,18 @@ mod tests {
             let fields = from.pointer_mut(peer).and_then(Value::as_object_mut);
             assert!(fields.unwrap().remove(field).is_some());
         }
+
         let read =
             |policy: &Value| -> NetworkPolicy { parse_object("it", policy.clone()).unwrap() };
-        assert!(has_desired_fields(&read(&kept), &desired));
+        assert!(has_desired_fields(&read(&stored), &desired));
         // A port or a rule that others added counts as drift.
-        let mut opened = kept.clone();
-        let ports = opened["spec"]["ingress"][1]["ports"].as_array_mut();
+        let mut with_extra_port = stored.clone();
+        let ports = with_extra_port["spec"]["ingress"][1]["ports"].as_array_mut();
         ports.unwrap().push(json!({ "port": 22 }));
-        assert!(!has_desired_fields(&read(&opened), &desired));
-        let mut entered = kept;
-        let rules = entered["spec"]["ingress"].as_array_mut();
+        assert!(!has_desired_fields(&read(&with_extra_port), &desired));
+        let mut with_extra_rule = stored;
+        let rules = with_extra_rule["spec"]["ingress"].as_array_mut();
         rules.unwrap().push(json!({}));
-        assert!(!has_desired_fields(&read(&entered), &desired));
+        assert!(!has_desired_fields(&read(&with_extra_rule), &desired));
     }
 }

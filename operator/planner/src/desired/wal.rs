@@ -8,8 +8,7 @@ use k8s_openapi::{
 };
 use serde_json::json;
 
-use super::{Desired, member_claim, parse_object};
-use crate::Error;
+use super::{Desired, SpecError, member_claim, parse_object};
 
 /// The volume's name in pods.
 const NAME: &str = "wal";
@@ -30,7 +29,11 @@ impl Desired<'_> {
 
     /// A member's WAL PVC. If `spec.storage.wal` was removed after the data PVC was created, the member starts with the
     /// defaults and is replaced later.
-    pub fn wal_volume(&self, number: i64, data_uid: &str) -> Result<PersistentVolumeClaim, Error> {
+    pub fn wal_volume(
+        &self,
+        number: i64,
+        data_uid: &str,
+    ) -> Result<PersistentVolumeClaim, SpecError> {
         let wal = self.spec.storage.wal.clone().unwrap_or_default();
         let labels = self.names.member_labels(number);
         let mut metadata = self.metadata(self.names.wal_volume(number), &labels);

@@ -8,19 +8,19 @@ use k8s_openapi::{
         apps::v1::StatefulSet,
         core::v1::{ConfigMap, PersistentVolumeClaim},
     },
-    apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::ObjectMeta},
+    apimachinery::pkg::api::resource::Quantity,
 };
 use kube::ResourceExt;
 
 use crate::{
-    desired::{QUOTA, TemplateId},
+    desired::{QUOTA_FLAG, TemplateId},
     etcd::StatusReport,
-    names::{self, Names},
-    normalize_message,
-    pki::TlsMode,
+    message::normalize_message,
+    metadata::{ObjectVersion, annotation, is_labelled, is_serving},
+    names::{self, Names, TlsMode},
 };
 
-use super::{PodSeen, Target, annotation, is_labelled, pod::SERVER};
+use super::pod::{ObservedPod, SERVER};
 
 /// Phase of a PVC whose volume is permanently lost.
 const LOST: &str = "Lost";
@@ -29,22 +29,22 @@ const PENDING: &str = "Pending";
 
 /// The observed state of a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MemberSeen {
+pub struct ObservedMember {
     /// Its StatefulSet.
-    pub set: Option<Set>,
+    pub set: Option<ObservedStatefulSet>,
     /// Its PVC.
     pub volume: Option<Volume>,
     /// Its bootstrap record.
-    pub record: Option<RecordSeen>,
+    pub record: Option<ObservedRecord>,
     /// Its pod.
-    pub pod: Option<PodSeen>,
+    pub pod: Option<ObservedPod>,
     /// Its response to a status request; `None` if it was not called.
-    pub answer: Option<Result<StatusReport, String>>,
+    pub response: Option<Result<StatusReport, String>>,
     /// Since when this process has seen its StatefulSet without a pod of the current template.
     pub pod_missing_since: Option<Timestamp>,
 }
 
-impl MemberSeen {
+impl ObservedMember {
     /// The content of its bootstrap record, if that can be parsed.
     pub fn bootstrap_record(&self) -> Option<&Record> {
         self.record.as_ref()?.record.as_ref()
@@ -52,19 +52,22 @@ impl MemberSeen {
 
     /// The template of its missing pod, if its StatefulSet should have a pod and has none.
     pub fn missing_pod_template(&self) -> Option<&TemplateId> {
-        let set = self.set.as_ref().filter(|_| self.pod.is_none());
-        let set = set.filter(|set| !set.stopped && !set.deleting);
-        set.map(|set| &set.made)
+        let set = self
+            .set
+            .as_ref()
+            .filter(|_| self.pod.is_none())
+            .filter(|set| !set.stopped && !set.deleting);
+        set.map(|set| &set.template)
     }
 }
 
 /// A StatefulSet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Set {
-    /// This version of it.
-    pub target: Target,
+pub struct ObservedStatefulSet {
+    /// UID and resourceVersion, for preconditions.
+    pub preconditions: ObjectVersion,
     /// Identifies its pod template.
-    pub made: TemplateId,
+    pub template: TemplateId,
     /// The database quota in its pod template, in bytes; `None` for the server's default.
     pub quota: Option<u64>,
     /// Whether its pod template has the label that the client Service selects.
@@ -80,28 +83,28 @@ pub struct Set {
 /// A PVC.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Volume {
-    /// This version of it.
-    pub target: Target,
+    /// UID and resourceVersion, for preconditions.
+    pub preconditions: ObjectVersion,
     /// etcd's cluster ID from its annotation, in hexadecimal.
     pub cluster_id: Option<String>,
     /// The TLS mode of its member, from its annotation.
-    pub cover: Option<TlsMode>,
+    pub tls_mode: Option<TlsMode>,
     /// Whether it is deleted with the cluster.
     pub owned: bool,
     /// The requested size, in bytes.
-    pub asked: u64,
+    pub requested_bytes: u64,
     /// The size in the spec when it was created or last expanded, in bytes.
     pub size: Option<u64>,
     /// The capacity in its status, in bytes.
     pub capacity: Option<u64>,
     /// When the operator last expanded it.
-    pub grown: Option<Timestamp>,
+    pub expanded_at: Option<Timestamp>,
     /// The condition that shows what its expansion waits for.
     pub resizing: Option<String>,
     /// Its StorageClass.
     pub class: Option<String>,
     /// The StorageClass in the spec when it was created.
-    pub named: Option<String>,
+    pub spec_class: Option<String>,
     /// Whether it is not bound yet.
     pub pending: bool,
     /// Whether it is being deleted.
@@ -139,8 +142,8 @@ impl Volume {
     }
 
     /// Whether this PVC or its WAL PVC is terminating, or has lost its volume.
-    pub fn is_ending(&self) -> bool {
-        self.deleting || self.lost || self.wal_volume().is_some_and(Self::is_ending)
+    pub fn is_lost_or_deleting(&self) -> bool {
+        self.deleting || self.lost || self.wal_volume().is_some_and(Self::is_lost_or_deleting)
     }
 
     /// Whether it needs a WAL PVC that does not exist.
@@ -151,23 +154,24 @@ impl Volume {
     /// Its current or pending size, in bytes. A volume may be larger than requested: the provider has a minimum size,
     /// or the volume existed before.
     pub fn bytes(&self) -> u64 {
-        self.asked.max(self.capacity.unwrap_or_default())
+        self.requested_bytes.max(self.capacity.unwrap_or_default())
     }
 }
 
 /// The ConfigMap with a bootstrap record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RecordSeen {
-    /// This version of it.
-    pub target: Target,
+pub struct ObservedRecord {
+    /// UID and resourceVersion, for preconditions.
+    pub preconditions: ObjectVersion,
     /// Its content; `None` if that cannot be parsed.
     pub record: Option<Record>,
     /// UID of the PVC that it was written for.
     pub volume_uid: Option<String>,
 }
 
-pub(super) fn set_seen(set: &StatefulSet) -> Set {
-    let template = set
+/// Parses a member's StatefulSet.
+pub fn parse_stateful_set(set: &StatefulSet) -> ObservedStatefulSet {
+    let pod_metadata = set
         .spec
         .as_ref()
         .and_then(|spec| spec.template.metadata.as_ref());
@@ -176,18 +180,20 @@ pub(super) fn set_seen(set: &StatefulSet) -> Set {
         .as_ref()
         .is_some_and(|spec| spec.replicas == Some(0));
     let status = set.status.as_ref();
-    let heard = status.and_then(|status| status.observed_generation) >= set.metadata.generation;
-    let mut made = TemplateId::read(template.and_then(|metadata| metadata.annotations.as_ref()));
-    if made.is_older() {
-        made.spec = annotation(&set.metadata, names::SPEC_HASH).unwrap_or_default();
+    let is_observed =
+        status.and_then(|status| status.observed_generation) >= set.metadata.generation;
+    let mut template =
+        TemplateId::read(pod_metadata.and_then(|metadata| metadata.annotations.as_ref()));
+    if template.is_from_first_operator() {
+        template.spec_hash = annotation(&set.metadata, names::SPEC_HASH).unwrap_or_default();
     }
-    Set {
-        target: Target::of(&set.metadata),
-        made,
+    ObservedStatefulSet {
+        preconditions: ObjectVersion::of(&set.metadata),
+        template,
         quota: quota(set),
-        serving: is_serving(template),
+        serving: is_serving(pod_metadata),
         stopped,
-        idle: stopped && heard && status.is_some_and(|status| status.replicas == 0),
+        idle: stopped && is_observed && status.is_some_and(|status| status.replicas == 0),
         deleting: set.metadata.deletion_timestamp.is_some(),
     }
 }
@@ -198,11 +204,12 @@ fn quota(set: &StatefulSet) -> Option<u64> {
     let mut containers = pod.containers.iter();
     let server = containers.find(|container| container.name == SERVER)?;
     let mut flags = server.args.iter().flatten();
-    let bytes = flags.find_map(|flag| flag.strip_prefix(QUOTA)?.strip_prefix('='))?;
+    let bytes = flags.find_map(|flag| flag.strip_prefix(QUOTA_FLAG)?.strip_prefix('='))?;
     bytes.parse().ok()
 }
 
-pub(crate) fn volume_seen(volume: &PersistentVolumeClaim, cluster_uid: &str) -> Volume {
+/// Parses a PVC. It counts as owned if `owner_uid` is among its owners.
+pub fn parse_pvc(volume: &PersistentVolumeClaim, owner_uid: &str) -> Volume {
     let owners = volume
         .metadata
         .owner_references
@@ -210,43 +217,47 @@ pub(crate) fn volume_seen(volume: &PersistentVolumeClaim, cluster_uid: &str) -> 
         .unwrap_or_default();
     let spec = volume.spec.as_ref();
     let requests = spec.and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
-    let asked = requests.and_then(|requests| requests.get("storage"));
+    let requested = requests.and_then(|requests| requests.get("storage"));
     let status = volume.status.as_ref();
     let phase = status.and_then(|status| status.phase.as_deref());
     let capacity = status.and_then(|status| status.capacity.as_ref()?.get("storage"));
-    let conditions = status.and_then(|status| status.conditions.as_deref());
-    let mut conditions = conditions.unwrap_or_default().iter();
+    let mut conditions = status
+        .and_then(|status| status.conditions.as_deref())
+        .unwrap_or_default()
+        .iter();
     // The last condition describes the latest attempt.
     let resizing = conditions.rfind(|condition| condition.status == "True");
+
     Volume {
-        target: Target::of(&volume.metadata),
+        preconditions: ObjectVersion::of(&volume.metadata),
         cluster_id: annotation(&volume.metadata, names::CLUSTER_ID),
-        cover: TlsMode::read(volume.annotations()),
-        owned: owners.iter().any(|owner| owner.uid == cluster_uid),
-        asked: asked.and_then(quantity::bytes).unwrap_or_default(),
+        tls_mode: TlsMode::read(volume.annotations()),
+        owned: owners.iter().any(|owner| owner.uid == owner_uid),
+        requested_bytes: requested.and_then(quantity::bytes).unwrap_or_default(),
         size: annotation(&volume.metadata, names::SIZE)
             .and_then(|size| quantity::bytes(&Quantity(size))),
         capacity: capacity.and_then(quantity::bytes),
-        grown: annotation(&volume.metadata, names::GROWN).and_then(|at| at.parse().ok()),
+        expanded_at: annotation(&volume.metadata, names::EXPANDED_AT)
+            .and_then(|time| time.parse().ok()),
         resizing: resizing.map(|condition| {
             let message = normalize_message(condition.message.as_deref().unwrap_or_default());
             format!("{}: {message}", condition.type_)
         }),
         class: spec.and_then(|spec| spec.storage_class_name.clone()),
-        named: annotation(&volume.metadata, names::CLASS),
+        spec_class: annotation(&volume.metadata, names::CLASS),
         pending: phase == Some(PENDING),
         deleting: volume.metadata.deletion_timestamp.is_some(),
         lost: phase == Some(LOST),
         retired_by: annotation(&volume.metadata, names::RETIRED_BY),
-        retired_at: annotation(&volume.metadata, names::RETIRED).and_then(|at| at.parse().ok()),
+        retired_at: annotation(&volume.metadata, names::RETIRED).and_then(|time| time.parse().ok()),
         defragmented: annotation(&volume.metadata, names::DEFRAGMENTED)
-            .and_then(|at| at.parse().ok()),
+            .and_then(|time| time.parse().ok()),
         wal: None,
     }
 }
 
 /// The state of the WAL PVC of a data PVC, among the PVCs with the cluster's label.
-pub(super) fn wal_seen(
+pub fn find_wal_pvc(
     data: &PersistentVolumeClaim,
     all: &[PersistentVolumeClaim],
     names: &Names,
@@ -256,7 +267,7 @@ pub(super) fn wal_seen(
     let Some(claim) = all.iter().find(|claim| claim.name_any() == name) else {
         return Some(Wal::Missing);
     };
-    let mut wal = volume_seen(claim, &data.uid().unwrap_or_default());
+    let mut wal = parse_pvc(claim, &data.uid().unwrap_or_default());
     let is_labelled = is_labelled(&claim.metadata, names);
     if !wal.owned && !claim.owner_references().is_empty() {
         return Some(Wal::Stale);
@@ -270,20 +281,12 @@ pub(super) fn wal_seen(
     Some(Wal::Present(Box::new(wal)))
 }
 
-pub(super) fn record_seen(map: &ConfigMap) -> RecordSeen {
+/// Parses the ConfigMap with a bootstrap record.
+pub fn parse_record(map: &ConfigMap) -> ObservedRecord {
     let text = map.data.as_ref().and_then(|data| data.get(RECORD_FILE));
-    RecordSeen {
-        target: Target::of(&map.metadata),
+    ObservedRecord {
+        preconditions: ObjectVersion::of(&map.metadata),
         record: text.and_then(|text| serde_json::from_str(text).ok()),
         volume_uid: annotation(&map.metadata, names::VOLUME_UID),
     }
-}
-
-pub(super) fn is_serving(metadata: Option<&ObjectMeta>) -> bool {
-    let labels = metadata.and_then(|metadata| metadata.labels.as_ref());
-    labels.is_some_and(|labels| {
-        labels
-            .get(names::SERVING)
-            .is_some_and(|value| value == "true")
-    })
 }

@@ -11,12 +11,13 @@ use std::{cmp::Reverse, time::Duration};
 use crds::{EtcdClusterStatus, cluster::RepairMode, quantity, status::Reclaimed};
 use k8s_openapi::apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::Time};
 
-use crate::etcd::{Alarm, AlarmKind, StatusReport};
-
-use super::{
-    ConditionReason, Facts, Step, Verdict, defrag::defragment_step, leave::transfer_leadership,
-    operation::saturating_add,
+use crate::{
+    etcd::{Alarm, AlarmKind, StatusReport},
+    message::ConditionReason,
+    time::saturating_add,
 };
+
+use super::{Facts, Step, Verdict, defrag::defragment_step, leadership::transfer_leadership};
 
 /// The alarm is disarmed when all databases are below this percentage of the quota.
 const DISARM_BELOW_PERCENT: u64 = 90;
@@ -33,13 +34,13 @@ const DISARM_PERIOD: Duration = Duration::from_secs(60);
 
 /// The next step to clear the active alarms.
 pub(super) fn clear_alarms(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
-    let seen = facts.seen;
-    seen.list.as_ref()?;
+    let observed = facts.observed;
+    observed.member_list.as_ref()?;
     if facts.has_corrupt_alarm() {
         return clear_corrupt_alarm(facts);
     }
-    let full = |alarm: &&Alarm| alarm.kind == AlarmKind::NoSpace;
-    let alarm = seen.alarms.iter().find(full)?;
+    let is_no_space = |alarm: &&Alarm| alarm.kind == AlarmKind::NoSpace;
+    let alarm = observed.alarms.iter().find(is_no_space)?;
     clear_no_space_alarm(facts, status, *alarm)
 }
 
@@ -49,14 +50,14 @@ fn clear_corrupt_alarm(facts: &Facts<'_>) -> Option<Verdict> {
     if voters.any(|number| facts.is_corrupt(number)) {
         return None;
     }
-    let alarm = facts.seen.corrupt_alarms().next()?;
+    let alarm = facts.observed.corrupt_alarms().next()?;
     // If only one voter is left, the alarm did not name it, or it would count as corrupt above.
     if facts.majority_hash().is_some() || facts.voters.len() == 1 {
         let message = "the remaining members have the same data: disarming the alarm";
         let step = Step::Disarm(alarm);
         return Some(Verdict::working(step, "ClearingAlarms", message));
     }
-    if facts.seen.hashing {
+    if facts.observed.is_hashing {
         let message = "the members' data differs: comparing hashes to find the corrupt ones";
         return Some(Verdict::working(Step::Wait, "ComparingKeys", message));
     }
@@ -74,39 +75,46 @@ fn clear_no_space_alarm(
     status: &mut EtcdClusterStatus,
     alarm: Alarm,
 ) -> Option<Verdict> {
-    let seen = facts.seen;
+    let observed = facts.observed;
     let stalled = |message: &str| Some(Verdict::stalled("NoSpace", message));
     let working = |step, message: &str| Some(Verdict::working(step, "ReclaimingSpace", message));
-    if seen.spec.repair.mode == RepairMode::Manual {
+    if observed.spec.repair.mode == RepairMode::Manual {
         return stalled(
             "writes are refused: a database has reached its quota, or a disk is nearly full. spec.repair.mode is \
              Manual: delete keys or raise the quota, compact, defragment each member, then disarm the alarm ('etcdctl \
              alarm disarm')",
         );
     }
+
     let members: Vec<(i64, &StatusReport)> = responding_voters(facts);
-    let limit = |answer: &StatusReport, percent: u64| {
-        let quota = Some(answer.db_quota).filter(|quota| *quota > 0);
+    let limit = |response: &StatusReport, percent: u64| {
+        let quota = Some(response.db_quota).filter(|quota| *quota > 0);
         quota.unwrap_or(DEFAULT_QUOTA) / 100 * percent
     };
-    let is_large = |answer: &StatusReport| answer.db_size >= limit(answer, DISARM_BELOW_PERCENT);
-    let large = members.iter().find(|(_, answer)| is_large(answer));
+    let is_large =
+        |response: &StatusReport| response.db_size >= limit(response, DISARM_BELOW_PERCENT);
+    let large = members.iter().find(|(_, response)| is_large(response));
+
     // The alarm is disarmed only while no database is large. One that is large now has filled again.
-    let fresh = |reclaimed: &Reclaimed| {
+    let is_fresh = |reclaimed: &Reclaimed| {
         let has_refilled = reclaimed.disarmed_at.is_some() && large.is_some();
-        seen.now < saturating_add(reclaimed.since.0, RECLAIM_INTERVAL) && !has_refilled
+        observed.now < saturating_add(reclaimed.since.0, RECLAIM_INTERVAL) && !has_refilled
     };
-    let revision = members.iter().map(|(_, answer)| answer.revision).max()?;
-    let reclaimed = status.reclaimed.take().filter(fresh);
+    let revision = members
+        .iter()
+        .map(|(_, response)| response.revision)
+        .max()?;
+    let reclaimed = status.reclaimed.take().filter(is_fresh);
     let reclaimed = status.reclaimed.insert(reclaimed.unwrap_or(Reclaimed {
         revision,
-        since: Time(seen.now),
+        since: Time(observed.now),
         disarmed_at: None,
     }));
+
     // `seen.compacted` refers to the revision that was in the status when it was observed.
-    let same = |before: &&Reclaimed| before.revision == reclaimed.revision;
-    let known = seen.status.reclaimed.as_ref().filter(same);
-    match known.and(seen.compacted) {
+    let is_same_revision = |before: &&Reclaimed| before.revision == reclaimed.revision;
+    let known = observed.status.reclaimed.as_ref().filter(is_same_revision);
+    match known.and(observed.compacted) {
         Some(true) => {}
         Some(false) => {
             let step = Step::Compact(reclaimed.revision);
@@ -119,20 +127,21 @@ fn clear_no_space_alarm(
             );
         }
     }
-    let can_reclaim = |answer: &StatusReport| {
-        let free = answer.db_size.saturating_sub(answer.db_in_use);
-        free > limit(answer, MIN_RECLAIM_PERCENT)
+
+    let can_reclaim = |response: &StatusReport| {
+        let free = response.db_size.saturating_sub(response.db_in_use);
+        free > limit(response, MIN_RECLAIM_PERCENT)
     };
     if let Some((member, _)) = members
         .iter()
-        .find(|(_, answer)| is_large(answer) && can_reclaim(answer))
+        .find(|(_, response)| is_large(response) && can_reclaim(response))
     {
         return working(
             reclaim_space(facts, *member)?,
-            &format!("defragmenting {}", seen.names.member(*member)),
+            &format!("defragmenting {}", observed.names.member(*member)),
         );
     }
-    if large.is_some() && seen.now < saturating_add(reclaimed.since.0, COMPACTION_TIME) {
+    if large.is_some() && observed.now < saturating_add(reclaimed.since.0, COMPACTION_TIME) {
         return working(Step::Wait, "waiting for the compaction to finish");
     }
     if large.is_some() {
@@ -142,8 +151,9 @@ fn clear_no_space_alarm(
              within ten minutes",
         );
     }
-    let since = reclaimed.disarmed_at.get_or_insert(Time(seen.now));
-    if seen.now < saturating_add(since.0, DISARM_PERIOD) {
+
+    let since = reclaimed.disarmed_at.get_or_insert(Time(observed.now));
+    if observed.now < saturating_add(since.0, DISARM_PERIOD) {
         working(
             Step::Disarm(alarm),
             "there is space again: disarming the alarm",
@@ -159,23 +169,27 @@ fn clear_no_space_alarm(
 /// Reports a reduced quota that the databases already exceed. No pod is created with it, because the first such member
 /// would block all writes.
 pub(super) fn quota_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let seen = facts.seen;
-    let quota = seen
+    let observed = facts.observed;
+    let quota = observed
         .spec
         .etcd
         .quota_backend_bytes
         .as_ref()
         .and_then(quantity::bytes)
         .unwrap_or(DEFAULT_QUOTA);
+
     // If the quota is not being reduced, the NOSPACE alarm reports a full database.
-    let mut sets = seen.members.values().filter_map(|seen| seen.set.as_ref());
+    let mut sets = observed
+        .members
+        .values()
+        .filter_map(|member| member.set.as_ref());
     if !sets.any(|set| set.quota.unwrap_or(DEFAULT_QUOTA) > quota) {
         return None;
     }
-    let members = seen.members.keys();
+    let members = observed.members.keys();
     let sizes = members.filter_map(|number| Some(facts.status_of(*number)?.db_size));
     // A member that ran out of memory reports no size, but must not restart with that quota either.
-    let stored = || quantity::bytes(&Quantity(seen.status.db_size.clone()?));
+    let stored = || quantity::bytes(&Quantity(observed.status.db_size.clone()?));
     let largest = sizes.max().or_else(stored)?;
     (largest >= quota).then(|| {
         let message = format!(
@@ -192,22 +206,22 @@ pub(super) fn quota_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
 /// because it still responds and the alarm blocks writes anyway. With one of three members down, that check would never
 /// pass.
 fn reclaim_space(facts: &Facts<'_>, number: i64) -> Option<Step> {
-    let seen = facts.seen.members.get(&number)?;
+    let member = facts.observed.members.get(&number)?;
     if facts.voters.len() > 1 && facts.is_leader(number) {
-        return Some(transfer_leadership(facts, number, seen).unwrap_or(Step::Wait));
+        return Some(transfer_leadership(facts, number, member).unwrap_or(Step::Wait));
     }
-    defragment_step(number, seen)
+    defragment_step(number, member)
 }
 
 /// The voters that respond, the leader last. Learners refuse to be defragmented.
 fn responding_voters<'a>(facts: &Facts<'a>) -> Vec<(i64, &'a StatusReport)> {
-    let all = facts.seen.members.iter();
-    let mut answered: Vec<_> = all
-        .filter_map(|(number, seen)| {
-            let answer = seen.answer.as_ref()?.as_ref().ok()?;
-            facts.is_voter(*number).then_some((*number, answer))
+    let all = facts.observed.members.iter();
+    let mut responding: Vec<_> = all
+        .filter_map(|(number, member)| {
+            let response = member.response.as_ref()?.as_ref().ok()?;
+            facts.is_voter(*number).then_some((*number, response))
         })
         .collect();
-    answered.sort_by_key(|(number, _)| (facts.is_leader(*number), Reverse(*number)));
-    answered
+    responding.sort_by_key(|(number, _)| (facts.is_leader(*number), Reverse(*number)));
+    responding
 }

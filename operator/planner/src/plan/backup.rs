@@ -10,25 +10,24 @@ use crds::{
 use kube::ResourceExt;
 use serde_json::json;
 
-use super::{
-    ConditionReason, Facts, Step, Verdict, backup_status::stored_time, deferred, grow::running_pod,
-    operation::saturating_add, origin, restore, version::is_upgrade,
-};
 use crate::{
-    backup::{
-        Step as BackupStep,
-        requests::{NO_BACKUP, Request},
-        shown_base,
-    },
+    backup::{NO_BACKUP, Request, Step as BackupStep, represented_base},
     desired::hash,
+    message::ConditionReason,
+    metadata::ObjectVersion,
     names::FINAL_BACKUP,
-    observe::Target,
+    time::saturating_add,
+};
+
+use super::{
+    Facts, Step, Verdict, backup_status::stored_time, deferred, grow::running_pod, origin, restore,
+    version::is_upgrade,
 };
 
 /// How long the deletion of a cluster waits for its last base.
 const FINAL_TIMEOUT: Duration = Duration::from_secs(900);
 /// Maximum number of scheduled bases that are shown as EtcdBackups.
-const MAX_SHOWN: usize = 100;
+const MAX_REPRESENTED_BASES: usize = 100;
 /// How far the clocks of the operator and the archiver may differ.
 const CLOCK_SKEW: Duration = Duration::from_secs(60);
 
@@ -40,7 +39,7 @@ pub(super) fn maintain_backups(facts: &Facts<'_>) -> Option<Verdict> {
 
 /// All steps that are due, the most urgent first.
 pub(super) fn due_steps(facts: &Facts<'_>) -> impl Iterator<Item = BackupStep> {
-    let rules: &[fn(&Facts<'_>) -> Option<BackupStep>] = match facts.seen.backups.unreadable {
+    let rules: &[fn(&Facts<'_>) -> Option<BackupStep>] = match facts.observed.backups.unreadable {
         Some(_) => &[set_finalizer],
         None => &[
             set_finalizer,
@@ -59,7 +58,7 @@ pub(super) fn due_steps(facts: &Facts<'_>) -> impl Iterator<Item = BackupStep> {
 
 fn needs_final_base(facts: &Facts<'_>) -> bool {
     facts
-        .seen
+        .observed
         .spec
         .backup
         .as_ref()
@@ -68,7 +67,7 @@ fn needs_final_base(facts: &Facts<'_>) -> bool {
 
 fn has_finalizer(facts: &Facts<'_>) -> bool {
     facts
-        .seen
+        .observed
         .backups
         .finalizers
         .iter()
@@ -83,22 +82,22 @@ fn set_finalizer(facts: &Facts<'_>) -> Option<BackupStep> {
 /// Takes a last base of a deleted cluster. It gives up as soon as that cannot succeed: in a terminating namespace the
 /// members stop, and new pods are refused.
 pub(super) fn back_up_before_deletion(facts: &Facts<'_>) -> Option<Verdict> {
-    let seen = facts.seen;
-    let deleted = seen.backups.deleted.filter(|_| has_finalizer(facts))?;
-    let pod = seen.names.backup_pod("final");
-    let task = seen.backups.tasks.get(&pod);
+    let observed = facts.observed;
+    let deleted = observed.backups.deleted.filter(|_| has_finalizer(facts))?;
+    let pod = observed.names.backup_pod("final");
+    let task = observed.backups.tasks.get(&pod);
     let start = BackupStep::StartBackup(pod);
     let is_over = !needs_final_base(facts)
-        || saturating_add(deleted, FINAL_TIMEOUT) < seen.now
-        || seen
+        || saturating_add(deleted, FINAL_TIMEOUT) < observed.now
+        || observed
             .members
             .values()
             .all(|member| running_pod(member).is_none())
-        || seen
+        || observed
             .deferred
             .get(start.name())
             .is_some_and(|failed| failed.refused.is_some())
-        || task.is_some_and(|task| task.result::<BaseInfo>(seen.now).is_some());
+        || task.is_some_and(|task| task.result::<BaseInfo>(observed.now).is_some());
     let step = match task {
         _ if is_over => BackupStep::SetFinalizer(false).into(),
         Some(_) => Step::Wait,
@@ -109,19 +108,19 @@ pub(super) fn back_up_before_deletion(facts: &Facts<'_>) -> Option<Verdict> {
 }
 
 fn maintain_policy(facts: &Facts<'_>) -> Option<BackupStep> {
-    let spec = &facts.seen.spec;
+    let spec = &facts.observed.spec;
     let is_needed =
         spec.network_policy.enabled && (spec.backup.is_some() || restore::awaits_bootstrap(facts));
-    match &facts.seen.backups.policy {
-        Some(policy) if !is_needed => Some(BackupStep::DeletePolicy(policy.target.clone())),
-        Some(policy) if policy.intact => None,
+    match &facts.observed.backups.policy {
+        Some(policy) if !is_needed => Some(BackupStep::DeletePolicy(policy.preconditions.clone())),
+        Some(policy) if policy.is_up_to_date => None,
         _ => is_needed.then_some(BackupStep::WritePolicy),
     }
 }
 
 fn maintain_volume(facts: &Facts<'_>) -> Option<BackupStep> {
     let size = facts
-        .seen
+        .observed
         .spec
         .backup
         .as_ref()?
@@ -129,29 +128,31 @@ fn maintain_volume(facts: &Facts<'_>) -> Option<BackupStep> {
         .as_ref()?
         .size
         .as_ref()?;
-    let Some(volume) = &facts.seen.backups.volume else {
+    let Some(volume) = &facts.observed.backups.volume else {
         return Some(BackupStep::CreateArchiveVolume);
     };
     (!volume.pending && volume.bytes() < quantity::bytes(size)?)
-        .then(|| BackupStep::ExpandArchiveVolume(volume.target.clone()))
+        .then(|| BackupStep::ExpandArchiveVolume(volume.preconditions.clone()))
 }
 
 /// Whether everything exists that a pod needs to write to the archive.
 fn can_write(facts: &Facts<'_>) -> bool {
-    let seen = facts.seen;
-    seen.client_service.is_some()
-        && seen.backups.missing_secret.is_none()
-        && (seen.pki.archiver.is_some() || !seen.names.tls_mode().has_certificates())
+    let observed = facts.observed;
+    observed.client_service.is_some()
+        && observed.backups.missing_secret.is_none()
+        && (observed.pki.archiver.is_some() || !observed.names.tls_mode().has_certificates())
         && maintain_volume(facts) != Some(BackupStep::CreateArchiveVolume)
 }
 
 fn maintain_archiver(facts: &Facts<'_>) -> Option<BackupStep> {
-    let seen = facts.seen;
-    match (&seen.spec.backup, &seen.backups.archiver) {
+    let observed = facts.observed;
+    match (&observed.spec.backup, &observed.backups.archiver) {
         (None, archiver) => Some(BackupStep::DeleteArchiver(archiver.clone()?.0)),
         (_, Some((_, true))) => None,
         // It stops after the members, so that it archives their last entries.
-        _ if seen.spec.hibernated && seen.members.values().any(|member| member.pod.is_some()) => {
+        _ if observed.spec.hibernated
+            && observed.members.values().any(|member| member.pod.is_some()) =>
+        {
             None
         }
         // Until then an archiver that runs keeps running.
@@ -161,17 +162,18 @@ fn maintain_archiver(facts: &Facts<'_>) -> Option<BackupStep> {
 
 /// The name of the EtcdBackup that an upgrade needs, and that object if it exists.
 fn upgrade_base<'a>(facts: &Facts<'a>) -> Option<(String, Option<&'a EtcdBackup>)> {
-    let seen = facts.seen;
-    seen.spec
+    let observed = facts.observed;
+    observed
+        .spec
         .backup
         .as_ref()
         .filter(|backup| backup.before_upgrade && is_upgrade(facts))?;
     let name = format!(
         "{}-before-upgrade-{}",
-        seen.names.cluster,
-        seen.generation.unwrap_or_default()
+        observed.names.cluster,
+        observed.generation.unwrap_or_default()
     );
-    let request = seen
+    let request = observed
         .backups
         .requests
         .iter()
@@ -205,25 +207,25 @@ pub(super) fn awaited_base(facts: &Facts<'_>) -> Option<ConditionReason> {
 /// The request that is carried out now, with the name of its pod. One runs at a time.
 fn current_request<'a>(facts: &Facts<'a>) -> Option<(&'a EtcdBackup, String)> {
     let open = facts
-        .seen
+        .observed
         .backups
         .requests
         .iter()
-        .filter(|request| request.is_open() && shown_base(request).is_none());
+        .filter(|request| request.is_open() && represented_base(request).is_none());
     let request = open.min_by_key(|request| request.is_pending())?;
     Some((
         request,
         facts
-            .seen
+            .observed
             .names
             .backup_pod(&hash(&json!(request.uid()))[..10]),
     ))
 }
 
 fn run_request(facts: &Facts<'_>) -> Option<BackupStep> {
-    let seen = facts.seen;
+    let observed = facts.observed;
     let (request, pod) = current_request(facts)?;
-    if seen.spec.backup.is_none() {
+    if observed.spec.backup.is_none() {
         return Some(BackupStep::ReportBackup(request.with_failure(NO_BACKUP)));
     }
     let in_phase = |phase, message| EtcdBackupStatus {
@@ -231,16 +233,16 @@ fn run_request(facts: &Facts<'_>) -> Option<BackupStep> {
         message,
         ..EtcdBackupStatus::default()
     };
-    let status = match seen.backups.tasks.get(&pod) {
-        None if seen.list.is_some() && can_write(facts) => {
+    let status = match observed.backups.tasks.get(&pod) {
+        None if observed.member_list.is_some() && can_write(facts) => {
             return Some(BackupStep::StartBackup(pod));
         }
         None => {
             let message = "waiting for the cluster: see its conditions Available and BackupHealthy";
             in_phase(BackupPhase::Pending, Some(message.to_owned()))
         }
-        Some(task) => match task.result(seen.now) {
-            None => in_phase(BackupPhase::Running, task.pod.trouble.clone()),
+        Some(task) => match task.result(observed.now) {
+            None => in_phase(BackupPhase::Running, task.pod.problem.clone()),
             Some(Err(error)) => in_phase(BackupPhase::Failed, Some(error)),
             Some(Ok(base)) => completed_status(facts, request, &base),
         },
@@ -272,7 +274,7 @@ fn completed_status(facts: &Facts<'_>, request: &EtcdBackup, base: &BaseInfo) ->
         revision: Some(base.revision),
         size: Some(quantity::format_rounded(base.compressed_bytes)),
         taken_at: stored_time(base.taken),
-        completed_at: before.or_else(|| stored_time(facts.seen.now.as_millisecond())),
+        completed_at: before.or_else(|| stored_time(facts.observed.now.as_millisecond())),
         verified_at: base.verified.and_then(stored_time),
     }
 }
@@ -284,22 +286,22 @@ fn delete_unused_task(facts: &Facts<'_>) -> Option<BackupStep> {
         restore::current_pod(facts),
         origin::check_pod(facts),
     ];
-    let mut tasks = facts.seen.backups.tasks.iter();
+    let mut tasks = facts.observed.backups.tasks.iter();
     let (name, task) = tasks.find(|(name, task)| {
         !task.pod.deleting && !used.iter().flatten().any(|pod| pod == *name)
     })?;
     Some(BackupStep::DeleteTask(
         name.clone(),
-        task.pod.target.clone(),
+        task.pod.preconditions.clone(),
     ))
 }
 
 /// Keeps one EtcdBackup for each scheduled base in the archive.
 fn show_scheduled_base(facts: &Facts<'_>) -> Option<BackupStep> {
-    let seen = facts.seen;
-    let bases: &[BaseInfo] = match seen.spec.backup {
+    let observed = facts.observed;
+    let bases: &[BaseInfo] = match observed.spec.backup {
         Some(_) => {
-            &seen
+            &observed
                 .backups
                 .report
                 .as_ref()
@@ -308,25 +310,33 @@ fn show_scheduled_base(facts: &Facts<'_>) -> Option<BackupStep> {
         }
         None => &[],
     };
-    let scheduled = || bases.iter().filter(|base| base.scheduled).take(MAX_SHOWN);
-    let shown = || {
-        seen.backups
+    let scheduled = || {
+        bases
+            .iter()
+            .filter(|base| base.scheduled)
+            .take(MAX_REPRESENTED_BASES)
+    };
+    let represented = || {
+        observed
+            .backups
             .requests
             .iter()
-            .filter_map(|request| Some((request, shown_base(request)?)))
+            .filter_map(|request| Some((request, represented_base(request)?)))
     };
-    if let Some((stale, _)) = shown().find(|(request, name)| {
+
+    if let Some((stale, _)) = represented().find(|(request, name)| {
         request.metadata.deletion_timestamp.is_none() && scheduled().all(|base| base.name != **name)
     }) {
         return Some(BackupStep::DeleteRequest(
             stale.name_any(),
-            Target::of(&stale.metadata),
+            ObjectVersion::of(&stale.metadata),
         ));
     }
+
     scheduled().find_map(|base| {
         let taken = stored_time(base.taken)?.0.strftime("%Y%m%d-%H%M%S");
-        let name = format!("{}-{taken}", seen.names.cluster);
-        let is_missing = seen
+        let name = format!("{}-{taken}", observed.names.cluster);
+        let is_missing = observed
             .backups
             .requests
             .iter()
@@ -337,10 +347,10 @@ fn show_scheduled_base(facts: &Facts<'_>) -> Option<BackupStep> {
 
 /// Reports what has become of a base: it was verified, or has expired.
 fn update_finished(facts: &Facts<'_>) -> Option<BackupStep> {
-    let archive = facts.seen.backups.report.as_ref()?;
+    let archive = facts.observed.backups.report.as_ref()?;
     let listed = stored_time(archive.listed?)?.0;
-    facts.seen.backups.requests.iter().find_map(|request| {
-        let name = shown_base(request).or_else(|| request.status.as_ref()?.base.as_ref())?;
+    facts.observed.backups.requests.iter().find_map(|request| {
+        let name = represented_base(request).or_else(|| request.status.as_ref()?.base.as_ref())?;
         if let Some(base) = archive.bases.iter().find(|base| base.name == *name) {
             return report(request, completed_status(facts, request, base));
         }

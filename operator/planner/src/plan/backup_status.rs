@@ -10,8 +10,14 @@ use crds::{
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
 
-use super::{ConditionReason, Facts, backup::due_steps, operation::saturating_add};
-use crate::{backup::Location, normalize_message, observe::trouble_of_backup};
+use crate::{
+    archive::Location,
+    message::{ConditionReason, normalize_message},
+    observed::pod::describe_backup_problem,
+    time::saturating_add,
+};
+
+use super::{Facts, backup::due_steps};
 
 /// Minimum time between two writes of the status for values that change all the time.
 const UPDATE_EVERY: Duration = Duration::from_secs(20);
@@ -34,13 +40,14 @@ fn exact_time(millis: i64) -> Option<MicroTime> {
 
 /// `status.backup`. It has a window of restorable moments only while the archiver confirms it. What is known about the
 /// past stays without a report: the history, its gaps and its last base.
-pub fn status(facts: &Facts<'_>) -> Option<BackupStatus> {
-    let (seen, before) = (facts.seen, facts.seen.status.backup.clone());
-    let Some(spec) = &seen.spec.backup else {
+pub fn backup_status(facts: &Facts<'_>) -> Option<BackupStatus> {
+    let observed = facts.observed;
+    let before = facts.observed.status.backup.clone();
+    let Some(spec) = &observed.spec.backup else {
         // It stays so that the next reconciliation knows that an archiver is left.
-        return before.filter(|_| seen.backups.archiver.is_some());
+        return before.filter(|_| observed.backups.archiver.is_some());
     };
-    let archive = Location::of_backup(&seen.names, spec).to_string();
+    let archive = Location::of_backup(&observed.names, spec).to_string();
     let before = before
         .filter(|before| before.archive == archive)
         .unwrap_or(BackupStatus {
@@ -55,14 +62,17 @@ pub fn status(facts: &Facts<'_>) -> Option<BackupStatus> {
         ..before.clone()
     };
     // An archiver that has just started knows nothing yet.
-    let report = seen.backups.report.as_ref();
+    let report = observed.backups.report.as_ref();
     if let Some(report) =
         report.filter(|report| report.listed.or(report.recoverable_from).is_some())
     {
         copy_report(report, &mut status);
     }
-    let interval = spec.base_interval.as_deref().and_then(duration::of);
-    let last = status.last_base.as_ref().filter(|_| !seen.spec.hibernated);
+    let interval = spec.base_interval.as_deref().and_then(duration::parse);
+    let last = status
+        .last_base
+        .as_ref()
+        .filter(|_| !observed.spec.hibernated);
     status.next_base = last.map(|last| {
         Time(saturating_add(
             last.0,
@@ -79,12 +89,12 @@ pub fn status(facts: &Facts<'_>) -> Option<BackupStatus> {
     let is_recent = before
         .updated_at
         .as_ref()
-        .is_some_and(|at| seen.now < saturating_add(at.0, UPDATE_EVERY));
+        .is_some_and(|time| observed.now < saturating_add(time.0, UPDATE_EVERY));
     if is_recent && steady == before && !has_window_shrunk(&before, &status) {
         return Some(before);
     }
     if status != before {
-        status.updated_at = stored_time(seen.now.as_millisecond());
+        status.updated_at = stored_time(observed.now.as_millisecond());
     }
     Some(status)
 }
@@ -93,28 +103,32 @@ fn copy_report(report: &Report, status: &mut BackupStatus) {
     status.history = Some(report.history.clone());
     status.last_base = report.last_base.and_then(stored_time);
     status.last_verified = report.last_verified.and_then(stored_time);
-    let gaps = report.gaps.iter().take(MAX_REPORTED_GAPS);
-    let gaps = gaps.filter_map(|gap| {
-        Some(Gap {
-            from: exact_time(gap.from)?,
-            to: exact_time(gap.to)?,
-            cause: gap.cause.chars().take(MAX_CAUSE_CHARS).collect(),
-        })
-    });
+    let gaps = report
+        .gaps
+        .iter()
+        .take(MAX_REPORTED_GAPS)
+        .filter_map(|gap| {
+            Some(Gap {
+                from: exact_time(gap.from)?,
+                to: exact_time(gap.to)?,
+                cause: gap.cause.chars().take(MAX_CAUSE_CHARS).collect(),
+            })
+        });
     status.gaps = gaps.collect();
     if let Some((from, to)) = report.recoverable_from.zip(report.recoverable_to) {
         let lag = i64::try_from(report.lag_seconds).unwrap_or(i64::MAX);
         status.lag_seconds = Some(if lag < MIN_LAG_SECONDS { 0 } else { lag });
-        (status.recoverable_from, status.recoverable_to) = (exact_time(from), exact_time(to));
+        status.recoverable_from = exact_time(from);
+        status.recoverable_to = exact_time(to);
     }
 }
 
 /// Whether `before` calls a moment restorable that `now` does not.
 pub fn has_window_shrunk(before: &BackupStatus, now: &BackupStatus) -> bool {
-    let window = |of: &BackupStatus| {
+    let window = |status: &BackupStatus| {
         Some((
-            of.recoverable_from.as_ref()?.0,
-            of.recoverable_to.as_ref()?.0,
+            status.recoverable_from.as_ref()?.0,
+            status.recoverable_to.as_ref()?.0,
         ))
     };
     window(before)
@@ -122,10 +136,10 @@ pub fn has_window_shrunk(before: &BackupStatus, now: &BackupStatus) -> bool {
 }
 
 /// The condition BackupHealthy; `None` without `spec.backup`.
-pub fn condition(facts: &Facts<'_>) -> Option<(bool, ConditionReason)> {
-    facts.seen.spec.backup.as_ref()?;
+pub fn backup_condition(facts: &Facts<'_>) -> Option<(bool, ConditionReason)> {
+    facts.observed.spec.backup.as_ref()?;
     Some(match find_problem(facts) {
-        _ if facts.seen.spec.hibernated => (
+        _ if facts.observed.spec.hibernated => (
             true,
             ConditionReason::new(
                 "Hibernated",
@@ -134,7 +148,7 @@ pub fn condition(facts: &Facts<'_>) -> Option<(bool, ConditionReason)> {
         ),
         Some(problem) => (false, problem),
         None => {
-            let report = facts.seen.backups.report.as_ref();
+            let report = facts.observed.backups.report.as_ref();
             let has_gaps = report.is_some_and(|report| !report.gaps.is_empty());
             let gaps = if has_gaps { ", but has gaps" } else { "" };
             let message = format!(
@@ -146,7 +160,8 @@ pub fn condition(facts: &Facts<'_>) -> Option<(bool, ConditionReason)> {
 }
 
 fn find_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let (seen, backups) = (facts.seen, &facts.seen.backups);
+    let observed = facts.observed;
+    let backups = &facts.observed.backups;
     if let Some(error) = &backups.unreadable {
         let message = format!("{error}. Install all CRDs and permissions of the operator's chart");
         return Some(ConditionReason::new("RequestRefused", message));
@@ -154,19 +169,24 @@ fn find_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
     if let Some(missing) = &backups.missing_secret {
         return Some(ConditionReason::new("SecretMissing", missing));
     }
-    if let Some(failed) = due_steps(facts).find_map(|step| seen.deferred.get(step.name())) {
+    if let Some(failed) = due_steps(facts).find_map(|step| observed.deferred.get(step.name())) {
         return Some(ConditionReason::new(
             failed.refused.unwrap_or("RequestFailed"),
             &failed.message,
         ));
     }
+
     let Some(report) = &backups.report else {
-        let (pod, name) = (backups.archiver_pod.as_ref(), seen.names.archiver());
+        let pod = backups.archiver_pod.as_ref();
+        let name = observed.names.archiver();
         return Some(
-            match pod.and_then(|pod| pod.trouble.as_ref().or(pod.last_end.as_ref())) {
+            match pod.and_then(|pod| pod.problem.as_ref().or(pod.last_termination.as_ref())) {
                 Some(trouble) => ConditionReason::new(
                     "ArchiverFailing",
-                    format!("the archiver does not run: {}", trouble_of_backup(trouble)),
+                    format!(
+                        "the archiver does not run: {}",
+                        describe_backup_problem(trouble)
+                    ),
                 ),
                 None if pod.is_some_and(|pod| pod.ready) => ConditionReason::new(
                     "ArchiverFailing",
@@ -179,6 +199,7 @@ fn find_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
             },
         );
     };
+
     if let Some(problem) = report.problems.first() {
         let mut known = Reason::ALL.into_iter().map(Reason::name);
         let reason = known.find(|known| *known == problem.reason);

@@ -4,38 +4,32 @@
 //! only when every member was seen to trust it. The old CA is dropped when none of its certificates is in use
 //! (`rotation.rs`). The state of a rotation is stored in the CAs' Secrets.
 //!
-//! External certificates are those that the user provides in `spec.tls` (`Pki::given`).
+//! External certificates are those that the user provides in `spec.tls` (`Pki::external`).
 
-// All files of the planner are in one folder.
-#[path = "rotation.rs"]
 mod rotation;
+pub(super) mod status;
 
 use std::{cmp::Reverse, time::Duration};
 
-use crds::{
-    duration,
-    status::{AuthorityStatus, Rotation, TlsStatus},
-};
+use crds::duration;
 use jiff::Timestamp;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::{
-    names::{CLIENTS_TRUST, Names},
-    observe::MemberSeen,
+    names::{Names, Side, TlsMode},
+    observed::member::ObservedMember,
     pki::{
-        Authority, Certificate, MemberCertificates, PresentedCertificates, Side, Step, TlsMode,
-        Trust, external::ExternalCertificates, subject_alt_names,
+        Authority, CaBundles, Certificate, ExternalCertificates, MemberCertificates,
+        PresentedCertificates, step::Step, subject_alt_names,
     },
+    time::saturating_add,
 };
 
-use self::rotation::{ClientsWait, active_clients_wait, is_held_for_clients, rotate};
+use super::{Facts, deferred::is_deferred};
 
-use super::{
-    ConditionReason, Facts, deferred::is_deferred, operation::saturating_add, outdated_clients, tls,
-};
+use self::rotation::{is_held_for_clients, rotate};
 
 /// The maximum number of old CAs that are trusted beside the signing one. At this number a further rotation waits.
-const MAX_OLD: usize = 3;
+const MAX_OLD_CAS: usize = 3;
 
 type Check = fn(&Facts<'_>) -> Option<Step>;
 
@@ -46,7 +40,7 @@ pub(super) fn next_certificate_step(facts: &Facts<'_>) -> Option<Step> {
 
 /// All steps that are due for certificates, including deferred ones. Prerequisites come first.
 pub(super) fn due_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
-    let checks: &[Check] = if facts.seen.names.tls_mode().has_certificates() {
+    let checks: &[Check] = if facts.observed.names.tls_mode().has_certificates() {
         &[
             create_ca,
             publish_bundle,
@@ -71,7 +65,7 @@ fn first_not_deferred(facts: &Facts<'_>, steps: impl Iterator<Item = Step>) -> O
     for step in steps {
         match step {
             _ if !is_deferred(facts, &step.key()) => return Some(step),
-            Step::Found { .. } | Step::Publish { .. } => return None,
+            Step::CreateCa { .. } | Step::WriteCaBundles { .. } => return None,
             _ => {}
         }
     }
@@ -80,7 +74,7 @@ fn first_not_deferred(facts: &Facts<'_>, steps: impl Iterator<Item = Step>) -> O
 
 /// Deletes Secrets, and the CA bundle, that are no longer used.
 pub(super) fn delete_unused(facts: &Facts<'_>) -> Option<Step> {
-    if facts.seen.names.tls_mode().has_certificates() {
+    if facts.observed.names.tls_mode().has_certificates() {
         delete_superseded(facts)
     } else {
         delete_all(facts)
@@ -90,7 +84,7 @@ pub(super) fn delete_unused(facts: &Facts<'_>) -> Option<Step> {
 /// The next step while reconciliation is suspended. Certificates are still renewed, because they would expire, and the
 /// CA bundle is kept up to date. Members reload both without a restart.
 pub(super) fn renew_certificates(facts: &Facts<'_>) -> Option<Step> {
-    if !facts.seen.names.tls_mode().has_certificates() {
+    if !facts.observed.names.tls_mode().has_certificates() {
         return None;
     }
     let checks: [Check; 6] = [
@@ -107,32 +101,32 @@ pub(super) fn renew_certificates(facts: &Facts<'_>) -> Option<Step> {
 /// Creates the client CA and the peer CA. A CA that replaces a lost or external one signs nothing until all members
 /// trust it.
 fn create_ca(facts: &Facts<'_>) -> Option<Step> {
-    let pki = &facts.seen.pki;
-    let mut own = Side::ALL
+    let pki = &facts.observed.pki;
+    let mut own_sides = Side::ALL
         .into_iter()
-        .filter(|side| !pki.given.contains_key(side));
-    let side = own.find(|side| {
+        .filter(|side| !pki.external.contains_key(side));
+    let side = own_sides.find(|side| {
         let authority = pki.authority(*side);
         authority.is_none_or(|authority| {
-            let signs = authority.current.is_some() || authority.next.is_some();
-            !signs || has_external_issuers(facts, *side, authority)
+            let can_sign = authority.current.is_some() || authority.next.is_some();
+            !can_sign || has_external_issuers(facts, *side, authority)
         })
     })?;
-    let believed = pki.known_authorities(side);
+    let trusted_cas = pki.known_authorities(side);
     let sets = facts
-        .seen
+        .observed
         .members
         .values()
-        .filter_map(|seen| seen.set.as_ref());
-    let mut covers = sets.map(|set| facts.seen.names.cover_of(&set.made));
-    let begun = covers.any(TlsMode::has_certificates);
-    Some(Step::Found {
+        .filter_map(|member| member.set.as_ref());
+    let mut tls_modes = sets.map(|set| set.template.effective_tls_mode(&facts.observed.names));
+    let has_tls_members = tls_modes.any(TlsMode::has_certificates);
+    Some(Step::CreateCa {
         side,
         replaces: pki
             .authority(side)
-            .map(|authority| authority.target.clone()),
-        first: believed.is_empty() && pki.members.is_empty() && !begun,
-        believed,
+            .map(|authority| authority.preconditions.clone()),
+        first: trusted_cas.is_empty() && pki.members.is_empty() && !has_tls_members,
+        trusted_cas,
     })
 }
 
@@ -140,15 +134,15 @@ fn create_ca(facts: &Facts<'_>) -> Option<Step> {
 /// happens when a switch to external certificates is reverted. Those CAs stay trusted until all members have other
 /// certificates.
 fn has_external_issuers(facts: &Facts<'_>, side: Side, authority: &Authority) -> bool {
-    let pki = &facts.seen.pki;
-    let published = pki.trust.as_ref().map(|trust| trust.of(side));
+    let pki = &facts.observed.pki;
+    let published = pki.ca_bundles.as_ref().map(|trust| trust.for_side(side));
     let mut external = Certificate::read(published.unwrap_or_default());
     external.retain(|certificate| !authority.trusted_cas().contains(&certificate));
-    let leaves = pki.members.values();
-    let mut issuers = leaves
-        .filter_map(|leaves| leaves.issuers.get(&side))
-        .flatten();
-    issuers.any(|issuer| external.contains(issuer))
+    pki.members
+        .values()
+        .filter_map(|certificates| certificates.issuers.get(&side))
+        .flatten()
+        .any(|issuer| external.contains(issuer))
 }
 
 /// Publishes the CA bundle that members trust. For the operator's own CAs, the steps of a rotation determine its
@@ -158,49 +152,54 @@ fn has_external_issuers(facts: &Facts<'_>, side: Side, authority: &Authority) ->
 /// grace period for clients. The bundle does not change while the external certificates are unusable: members keep
 /// their old certificates, and would refuse each other with other CAs.
 fn publish_bundle(facts: &Facts<'_>) -> Option<Step> {
-    let pki = &facts.seen.pki;
+    let pki = &facts.observed.pki;
     let bundle = |side: Side| {
-        let wanted = pki.bundle(side)?;
-        let trust = pki.trust.as_ref();
-        let published = trust.map(|trust| trust.of(side)).unwrap_or_default();
-        let given = pki.given.get(&side);
-        if given.is_some_and(|given| given.problem.is_some()) {
-            let survivors = pki.known_authorities(side);
+        let desired = pki.bundle(side)?;
+        let trust = pki.ca_bundles.as_ref();
+        let published = trust.map(|trust| trust.for_side(side)).unwrap_or_default();
+        let external = pki.external.get(&side);
+        if external.is_some_and(|external| external.problem.is_some()) {
+            let known = pki.known_authorities(side);
             return Some(if Certificate::read(published).is_empty() {
-                survivors.iter().map(Certificate::pem).collect()
+                known.iter().map(Certificate::pem).collect()
             } else {
                 published.to_owned()
             });
         }
         let since = trust.and_then(|trust| trust.since);
-        let late = since.is_none_or(|since| is_grace_over(facts, side, since));
-        let free =
-            late && !has_own_secrets(facts, side) && is_operator_certificate_saved(facts, side);
-        let over = || free && is_reissued(facts, side);
-        if given.is_none() || over() {
-            return Some(wanted);
+        let is_grace_ended = since.is_none_or(|since| is_grace_over(facts, side, since));
+        let can_drop_old_cas = is_grace_ended
+            && !has_own_secrets(facts, side)
+            && is_operator_certificate_saved(facts, side);
+        let is_switch_complete = || can_drop_old_cas && is_reissued(facts, side);
+        if external.is_none() || is_switch_complete() {
+            return Some(desired);
         }
-        let known = Certificate::read(&wanted);
-        let mut more = Certificate::read(published);
-        more.retain(|certificate| !known.contains(certificate));
-        let all = more.iter().chain(&known);
+        let known = Certificate::read(&desired);
+        let mut former = Certificate::read(published);
+        former.retain(|certificate| !known.contains(certificate));
+        let all = former.iter().chain(&known);
         Some(all.map(Certificate::pem).collect::<String>())
     };
-    let before = pki.trust.clone().unwrap_or_default();
+
+    let before = pki.ca_bundles.clone().unwrap_or_default();
     let client = bundle(Side::Client)?;
-    let wanted = Trust {
+    let desired = CaBundles {
         since: if client == before.client {
             before.since
         } else {
-            Some(facts.seen.now)
+            Some(facts.observed.now)
         },
         client,
         peer: bundle(Side::Peer)?,
-        target: before.target,
+        preconditions: before.preconditions,
     };
-    (pki.trust.as_ref() != Some(&wanted)).then(|| Step::Publish {
-        replaces: pki.trust.as_ref().map(|trust| trust.target.clone()),
-        trust: wanted,
+    (pki.ca_bundles.as_ref() != Some(&desired)).then(|| Step::WriteCaBundles {
+        replaces: pki
+            .ca_bundles
+            .as_ref()
+            .map(|trust| trust.preconditions.clone()),
+        trust: desired,
     })
 }
 
@@ -226,22 +225,26 @@ fn issue_certificates(facts: &Facts<'_>) -> Option<Step> {
 /// The step for the member that needs certificates most urgently. A member whose step is deferred does not block the
 /// others.
 fn most_urgent_renewal(facts: &Facts<'_>) -> Option<(Urgency, Step)> {
-    let pki = &facts.seen.pki;
-    let needs = |seen: &MemberSeen| {
-        let volume = seen.volume.as_ref();
-        seen.set.is_some() || volume.is_some_and(|volume| !volume.deleting)
+    let pki = &facts.observed.pki;
+    let needs_certificates = |member: &ObservedMember| {
+        let volume = member.volume.as_ref();
+        member.set.is_some() || volume.is_some_and(|volume| !volume.deleting)
     };
-    let members = facts.seen.members.iter().filter(|(_, seen)| needs(seen));
+    let members = facts
+        .observed
+        .members
+        .iter()
+        .filter(|(_, member)| needs_certificates(member));
     let due = members.filter_map(|(number, _)| {
-        let leaves = pki.members.get(number);
-        let due = match leaves {
-            Some(leaves) => renewal_urgency(facts, *number, leaves)?,
+        let certificates = pki.members.get(number);
+        let due = match certificates {
+            Some(certificates) => renewal_urgency(facts, *number, certificates)?,
             None if Side::ALL.iter().all(|side| pki.can_certify(*side, *number)) => Urgency::Now,
             None => return None,
         };
-        let step = Step::Certify {
+        let step = Step::IssueMemberCertificates {
             member: *number,
-            replaces: leaves.map(|leaves| leaves.target.clone()),
+            replaces: certificates.map(|certificates| certificates.preconditions.clone()),
         };
         Some((due, step))
     });
@@ -250,106 +253,130 @@ fn most_urgent_renewal(facts: &Facts<'_>) -> Option<(Urgency, Step)> {
 
 /// How urgently a member needs new certificates, if it does. If one side (client or peer) cannot be issued, the member
 /// keeps that certificate, and the other side is still renewed.
-fn renewal_urgency(facts: &Facts<'_>, number: i64, leaves: &MemberCertificates) -> Option<Urgency> {
-    let seen = facts.seen;
-    let can = |side: &Side| seen.pki.can_certify(*side, number);
-    let mut kept = Side::ALL.into_iter().filter(|side| !can(side));
-    if kept.any(|side| leaves.of(side).is_none()) {
+fn renewal_urgency(
+    facts: &Facts<'_>,
+    number: i64,
+    certificates: &MemberCertificates,
+) -> Option<Urgency> {
+    let observed = facts.observed;
+    let can_issue = |side: &Side| observed.pki.can_certify(*side, number);
+    let mut kept = Side::ALL.into_iter().filter(|side| !can_issue(side));
+    if kept.any(|side| certificates.for_side(side).is_none()) {
         return None;
     }
-    let domain = &seen.settings.cluster_domain;
-    let more = &seen.spec.tls.client.extra_sans;
-    let one = |side: Side| {
-        let Some(own) = leaves.of(side) else {
+
+    let domain = &observed.settings.cluster_domain;
+    let extra_sans = &observed.spec.tls.client.extra_sans;
+    let urgency_of = |side: Side| {
+        let Some(certificate) = certificates.for_side(side) else {
             return Some(Urgency::Now);
         };
-        let age = || {
-            if own.urgent_renewal() <= seen.now || own.is_early(seen.now) {
+        let urgency_by_age = || {
+            if certificate.urgent_renewal() <= observed.now
+                || certificate.is_not_yet_valid(observed.now)
+            {
                 Some(Urgency::Now)
-            } else if own.renewal_time() <= seen.now {
+            } else if certificate.renewal_time() <= observed.now {
                 Some(Urgency::Soon)
             } else {
                 None
             }
         };
-        if !can(&side) {
-            return seen.pki.renewing_issuer(side, number).and_then(|_| age());
+        if !can_issue(&side) {
+            return observed
+                .pki
+                .renewing_issuer(side, number)
+                .and_then(|_| urgency_by_age());
         }
-        if let Some(given) = seen.pki.given.get(&side) {
-            let late = own.urgent_renewal() <= seen.now && is_bundle_loaded(facts, side);
+        if let Some(external) = observed.pki.external.get(&side) {
+            let late =
+                certificate.urgent_renewal() <= observed.now && is_bundle_loaded(facts, side);
             let due = if late { Urgency::Now } else { Urgency::Soon };
-            return (given.certificate().as_ref() != Some(own)).then_some(due);
+            return (external.certificate().as_ref() != Some(certificate)).then_some(due);
         }
-        let issuer = signer(seen.pki.authority(side)?)?;
-        let named = more.iter().all(|host| own.is_for(host));
-        if side == Side::Client && named && is_held_for_clients(facts, own) {
+        let issuer = signer(observed.pki.authority(side)?)?;
+        let has_extra_sans = extra_sans.iter().all(|host| certificate.is_for(host));
+        if side == Side::Client && has_extra_sans && is_held_for_clients(facts, certificate) {
             return None;
         }
-        let fits = own.issuer == issuer.name
-            && own.hosts == subject_alt_names(&seen.names, number, side, domain, more);
-        age().or((!fits).then_some(Urgency::Soon))
+        let is_current = certificate.issuer == issuer.name
+            && certificate.hosts
+                == subject_alt_names(&observed.names, number, side, domain, extra_sans);
+        urgency_by_age().or((!is_current).then_some(Urgency::Soon))
     };
-    Side::ALL.into_iter().filter_map(one).max()
+    Side::ALL.into_iter().filter_map(urgency_of).max()
 }
 
 /// Whether every responding member reports the current CA bundle. Members that do not respond are not waited for.
 fn is_bundle_loaded(facts: &Facts<'_>, side: Side) -> bool {
-    let trust = facts.seen.pki.trust.as_ref();
+    let trust = facts.observed.pki.ca_bundles.as_ref();
     let bundle = trust.map(|trust| trust.sha256(side));
     members_with_running_pod(facts).all(|number| {
-        let reported = loaded_files(facts, number).map(|shown| &shown.of(side).bundle);
+        let reported =
+            loaded_files(facts, number).map(|presented| &presented.for_side(side).bundle);
         reported.is_none_or(|reported| Some(reported) == bundle.as_ref())
     })
 }
 
 fn signer(authority: &Authority) -> Option<&Certificate> {
-    let current = authority.current.as_ref();
-    current.map(|issuer| &issuer.certificate)
+    authority.current.as_ref().map(|issuer| &issuer.certificate)
 }
 
 /// Members whose pod runs and is not terminating.
 fn members_with_running_pod(facts: &Facts<'_>) -> impl Iterator<Item = i64> {
-    let members = facts.seen.members.iter();
-    let running = members.filter(|(_, seen)| {
-        let pod = seen.pod.as_ref();
-        pod.is_some_and(|pod| pod.running && !pod.deleting)
+    let members = facts.observed.members.iter();
+    let running = members.filter(|(_, member)| {
+        member
+            .pod
+            .as_ref()
+            .is_some_and(|pod| pod.running && !pod.deleting)
     });
     running.map(|(number, _)| *number)
 }
 
 fn loaded_files<'a>(facts: &'a Facts<'_>, number: i64) -> Option<&'a PresentedCertificates> {
-    facts.seen.pki.pods.get(&number)?.shown.as_ref()
+    facts.observed.pki.pods.get(&number)?.presented.as_ref()
 }
 
 /// A member that has not loaded its current certificates or CA bundle yet.
 fn member_awaiting_reload(facts: &Facts<'_>) -> Option<i64> {
-    let other = |number: &i64| {
-        let shown = loaded_files(facts, *number);
-        shown.is_some() && shown != facts.seen.pki.expected_certificates(*number).as_ref()
+    let is_outdated = |number: &i64| {
+        let presented = loaded_files(facts, *number);
+        presented.is_some()
+            && presented != facts.observed.pki.expected_certificates(*number).as_ref()
     };
-    members_with_running_pod(facts).find(other)
+    members_with_running_pod(facts).find(is_outdated)
 }
 
 /// Annotates pods so that they get new files at once, and again when they have loaded them.
 fn track_reload(facts: &Facts<'_>) -> Option<Step> {
     members_with_running_pod(facts).find_map(|member| {
-        let pki = &facts.seen.pki;
-        let (pod, expected) = (pki.pods.get(&member)?, pki.expected_certificates(member)?);
-        let is_loaded = pod.shown.as_ref()? == &expected;
-        let shown = expected.to_string();
-        let uid = facts.seen.members.get(&member)?.pod.as_ref()?;
-        let uid = uid.target.uid.clone();
+        let pki = &facts.observed.pki;
+        let pod = pki.pods.get(&member)?;
+        let expected = pki.expected_certificates(member)?;
+        let is_loaded = pod.presented.as_ref()? == &expected;
+        let presented = expected.to_string();
+        let uid = facts
+            .observed
+            .members
+            .get(&member)?
+            .pod
+            .as_ref()?
+            .preconditions
+            .uid
+            .clone();
+
         if is_loaded {
-            (pod.noted.as_ref() != Some(&shown)).then_some(Step::Note {
+            (pod.confirmed.as_ref() != Some(&presented)).then_some(Step::RecordLoadedCertificates {
                 member,
                 pod: uid,
-                shown,
+                presented,
             })
         } else {
-            (pod.announced.as_ref() != Some(&shown)).then_some(Step::Tell {
+            (pod.announced.as_ref() != Some(&presented)).then_some(Step::AnnounceCertificates {
                 member,
                 pod: uid,
-                shown,
+                presented,
             })
         }
     })
@@ -358,39 +385,50 @@ fn track_reload(facts: &Facts<'_>) -> Option<Step> {
 /// Writes the client Secret, once the cluster exists. With external certificates the Secret is not created, but an
 /// existing one still gets the current CA bundle.
 fn write_client_secret(facts: &Facts<'_>) -> Option<Step> {
-    let seen = facts.seen;
-    seen.status.cluster_id.as_ref()?;
-    let given = seen.pki.given.contains_key(&Side::Client);
-    let signer = seen.pki.client.as_ref().and_then(signer);
-    let trusted = seen.pki.trusted_by_clients()?;
-    let Some(clients) = &seen.pki.clients else {
-        let signer = signer.filter(|_| !given);
-        return signer.map(|_| Step::Equip {
+    let observed = facts.observed;
+    observed.status.cluster_id.as_ref()?;
+    let external = observed.pki.external.contains_key(&Side::Client);
+    let signer = observed.pki.client.as_ref().and_then(signer);
+    let trusted = observed.pki.trusted_by_clients()?;
+
+    let Some(clients) = &observed.pki.client_secret else {
+        let signer = signer.filter(|_| !external);
+        return signer.map(|_| Step::WriteClientSecret {
             replaces: None,
             by_next: false,
         });
     };
-    let own = clients.certificate.as_ref();
-    let next = seen.pki.client.as_ref().and_then(|own| own.next.as_ref());
-    let next = next.map(|next| &next.certificate);
+
+    let certificate = clients.certificate.as_ref();
+    let next = observed
+        .pki
+        .client
+        .as_ref()
+        .and_then(|certificate| certificate.next.as_ref())
+        .map(|next| &next.certificate);
     // A client that reads its files once then needs only one restart to get the new CA and its certificate, long before
     // members present that CA. A member that goes down afterwards changes nothing, because it rereads its files when it
     // starts.
     let successor = next.filter(|next| {
-        let begun = own.is_some_and(|own| own.issuer == next.name);
+        let has_switched = certificate.is_some_and(|certificate| certificate.issuer == next.name);
         let trusted = || all_members(facts, |number| trusts_bundle(facts, Side::Client, number));
-        signer.is_some() && !given && (begun || trusted())
+        signer.is_some() && !external && (has_switched || trusted())
     });
-    let renew = successor.or(signer).is_some_and(|signer| {
-        own.is_none_or(|own| {
-            own.issuer != signer.name || own.renewal_time() <= seen.now || own.is_early(seen.now)
+    let needs_renewal = successor.or(signer).is_some_and(|signer| {
+        certificate.is_none_or(|certificate| {
+            certificate.issuer != signer.name
+                || certificate.renewal_time() <= observed.now
+                || certificate.is_not_yet_valid(observed.now)
         })
     });
+
     // Older operators did not record since when the Secret has its CA bundle.
-    let unnoted = (given || next.is_some()) && clients.since.is_none();
-    (renew || unnoted || clients.trusted != trusted).then(|| Step::Equip {
-        replaces: Some(clients.target.clone()),
-        by_next: successor.is_some(),
+    let lacks_timestamp = (external || next.is_some()) && clients.since.is_none();
+    (needs_renewal || lacks_timestamp || clients.trusted != trusted).then(|| {
+        Step::WriteClientSecret {
+            replaces: Some(clients.preconditions.clone()),
+            by_next: successor.is_some(),
+        }
     })
 }
 
@@ -398,59 +436,71 @@ fn write_client_secret(facts: &Facts<'_>) -> Option<Step> {
 /// change before the members' does, or be deleted. Members then keep their files, and accept only the earlier
 /// certificate.
 fn save_operator_certificate(facts: &Facts<'_>) -> Option<Step> {
-    let pki = &facts.seen.pki;
-    let given = pki.given.get(&Side::Client)?;
-    let taken = given.problem.is_none() && is_reissued(facts, Side::Client);
-    (taken && !is_operator_certificate_saved(facts, Side::Client)).then(|| Step::Keep {
-        replaces: pki.caller.as_ref().map(|caller| caller.target.clone()),
+    let pki = &facts.observed.pki;
+    let external = pki.external.get(&Side::Client)?;
+    let is_accepted = external.problem.is_none() && is_reissued(facts, Side::Client);
+    (is_accepted && !is_operator_certificate_saved(facts, Side::Client)).then(|| {
+        Step::SaveOperatorCertificate {
+            replaces: pki
+                .operator_client
+                .as_ref()
+                .map(|caller| caller.preconditions.clone()),
+        }
     })
 }
 
 /// The archiver's client certificate, for as long as the cluster has backups and TLS.
 fn certify_archiver(facts: &Facts<'_>) -> Option<Step> {
-    let (seen, pki) = (facts.seen, &facts.seen.pki);
-    if seen.spec.backup.is_none() || !seen.names.tls_mode().has_certificates() {
-        let (secret, _) = pki.archiver.clone().filter(|_| !seen.spec.paused)?;
-        return Some(Step::Discard {
-            name: seen.names.archiver_secret(),
+    let observed = facts.observed;
+    let pki = &facts.observed.pki;
+    if observed.spec.backup.is_none() || !observed.names.tls_mode().has_certificates() {
+        let (secret, _) = pki.archiver.clone().filter(|_| !observed.spec.paused)?;
+        return Some(Step::DeleteSecret {
+            name: observed.names.archiver_secret(),
             secret,
         });
     }
-    let own = pki.archiver.as_ref().map(|(_, pair)| pair);
+    let existing = pki.archiver.as_ref().map(|(_, pair)| pair);
     let is_current = match pki.client.as_ref().and_then(signer) {
         Some(signer) => {
-            let own = own.and_then(|own| Certificate::read(&own.certificates).into_iter().next());
-            own.is_some_and(|own| {
-                own.issuer == signer.name
-                    && seen.now < own.renewal_time()
-                    && !own.is_early(seen.now)
+            let existing = existing
+                .and_then(|existing| Certificate::read(&existing.certificates).into_iter().next());
+            existing.is_some_and(|existing| {
+                existing.issuer == signer.name
+                    && observed.now < existing.renewal_time()
+                    && !existing.is_not_yet_valid(observed.now)
             })
         }
-        None => own == Some(pki.caller.as_ref()?.pair.as_ref()?),
+        None => existing == Some(pki.operator_client.as_ref()?.pair.as_ref()?),
     };
     (!is_current).then_some(Step::CertifyArchiver)
 }
 
 /// Whether the saved copy of the operator's external client certificate is up to date.
 fn is_operator_certificate_saved(facts: &Facts<'_>, side: Side) -> bool {
-    let pki = &facts.seen.pki;
-    let given = pki.given.get(&side).filter(|_| side == Side::Client);
-    let kept = pki.caller.as_ref().and_then(|caller| caller.pair.as_ref());
-    given.is_none_or(|given| kept == Some(&given.caller))
+    let pki = &facts.observed.pki;
+    let external = pki.external.get(&side).filter(|_| side == Side::Client);
+    let kept = pki
+        .operator_client
+        .as_ref()
+        .and_then(|caller| caller.pair.as_ref());
+    external.is_none_or(|external| kept == Some(&external.operator_client))
 }
 
 /// How long clients get to replace their copies of a CA certificate, or of a certificate that it signed. Peers need no
 /// grace period.
 fn grace_period(facts: &Facts<'_>, side: Side) -> Duration {
     match side {
-        Side::Client => duration::of(&facts.seen.spec.tls.client.bundle_grace).unwrap_or_default(),
+        Side::Client => {
+            duration::parse(&facts.observed.spec.tls.client.bundle_grace).unwrap_or_default()
+        }
         Side::Peer => Duration::ZERO,
     }
 }
 
 /// Whether the grace period is over for a CA that was replaced at `since`.
 fn is_grace_over(facts: &Facts<'_>, side: Side, since: Timestamp) -> bool {
-    saturating_add(since, grace_period(facts, side)) <= facts.seen.now
+    saturating_add(since, grace_period(facts, side)) <= facts.observed.now
 }
 
 /// Whether `test` holds for all members in etcd's member list, and for all other running ones, which may join soon.
@@ -461,7 +511,7 @@ fn all_members(facts: &Facts<'_>, test: impl Fn(i64) -> bool) -> bool {
         .iter()
         .chain(&facts.learners)
         .map(|member| facts.member_number(member));
-    facts.seen.list.is_some()
+    facts.observed.member_list.is_some()
         && listed.all(|number| number.is_some_and(&test))
         && members_with_running_pod(facts).all(&test)
 }
@@ -469,84 +519,101 @@ fn all_members(facts: &Facts<'_>, test: impl Fn(i64) -> bool) -> bool {
 /// Whether a member was seen to have the current CA bundle and to accept a certificate of the newest CA.
 fn trusts_bundle(facts: &Facts<'_>, side: Side, number: i64) -> bool {
     let bundle = facts
-        .seen
+        .observed
         .pki
-        .trust
+        .ca_bundles
         .as_ref()
         .map(|trust| trust.sha256(side));
-    loaded_files(facts, number).is_some_and(|shown| {
-        let port = shown.of(side);
+    loaded_files(facts, number).is_some_and(|presented| {
+        let port = presented.for_side(side);
         !port.certificate.is_empty() && Some(&port.bundle) == bundle.as_ref()
     })
 }
 
 /// Whether all certificates in use are signed by the current CA, or are the current external ones.
 fn is_reissued(facts: &Facts<'_>, side: Side) -> bool {
-    let pki = &facts.seen.pki;
-    let given = pki.given.get(&side).map(ExternalCertificates::certificate);
+    let pki = &facts.observed.pki;
+    let external = pki
+        .external
+        .get(&side)
+        .map(ExternalCertificates::certificate);
     let signer = pki.authority(side).and_then(signer);
-    let by_it = |certificate: Option<&Certificate>| match (certificate, &given, signer) {
-        (Some(own), Some(given), _) => Some(own) == given.as_ref(),
-        (Some(own), None, Some(signer)) => own.issuer == signer.name,
+    let is_current = |certificate: Option<&Certificate>| match (certificate, &external, signer) {
+        (Some(certificate), Some(external), _) => Some(certificate) == external.as_ref(),
+        (Some(certificate), None, Some(signer)) => certificate.issuer == signer.name,
         _ => false,
     };
-    let clients = pki.clients.as_ref().filter(|_| given.is_none());
-    let clients = clients.is_none_or(|clients| by_it(clients.certificate.as_ref()));
+    let clients = pki
+        .client_secret
+        .as_ref()
+        .filter(|_| external.is_none())
+        .is_none_or(|clients| is_current(clients.certificate.as_ref()));
     (side == Side::Peer || clients)
-        && pki.members.values().all(|leaves| by_it(leaves.of(side)))
+        && pki
+            .members
+            .values()
+            .all(|certificates| is_current(certificates.for_side(side)))
         && have_all_reloaded(facts)
 }
 
 /// Whether a Secret is left that external certificates replace. Clients' certificates stay trusted while the client
 /// Secret exists, and the operator's certificate while its own CA exists.
 fn has_own_secrets(facts: &Facts<'_>, side: Side) -> bool {
-    let pki = &facts.seen.pki;
-    let clients = side == Side::Client && pki.clients.is_some();
+    let pki = &facts.observed.pki;
+    let clients = side == Side::Client && pki.client_secret.is_some();
     clients || pki.authority(side).is_some()
 }
 
 /// Whether the CA bundle still has a CA that the external bundle no longer has.
-fn trusts_former_ca(facts: &Facts<'_>, side: Side, given: &ExternalCertificates) -> bool {
-    let trust = facts.seen.pki.trust.as_ref().map(|trust| trust.of(side));
+fn trusts_former_ca(facts: &Facts<'_>, side: Side, external: &ExternalCertificates) -> bool {
+    let trust = facts
+        .observed
+        .pki
+        .ca_bundles
+        .as_ref()
+        .map(|trust| trust.for_side(side));
     let trusted_cas = Certificate::read(trust.unwrap_or_default());
-    let known = Certificate::read(&given.trusted);
+    let known = Certificate::read(&external.trusted);
     trusted_cas.iter().any(|ca| !known.contains(ca))
 }
 
 /// Deletes the Secrets of members that have no other objects left, and Secrets that were superseded. The client Secret
 /// is kept for the grace period.
 fn delete_superseded(facts: &Facts<'_>) -> Option<Step> {
-    let (names, pki) = (&facts.seen.names, &facts.seen.pki);
-    let gone = pki
+    let names = &facts.observed.names;
+    let pki = &facts.observed.pki;
+    let of_removed_members = pki
         .members
         .iter()
         .filter(|(number, _)| {
-            let seen = facts.seen.members.get(number);
-            let pod = seen.is_some_and(|seen| seen.pod.is_some());
+            let member = facts.observed.members.get(number);
+            let pod = member.is_some_and(|member| member.pod.is_some());
             !pod && !facts.has_objects(**number) && facts.list_entry(**number).is_none()
         })
-        .map(|(number, leaves)| (names.certificates(*number), &leaves.target));
+        .map(|(number, certificates)| (names.certificates(*number), &certificates.preconditions));
+
     let replaced = pki
-        .given
+        .external
         .keys()
         .filter(|side| is_reissued(facts, **side))
         .flat_map(|side| {
             let authority = pki.authority(*side);
-            let clients = pki.clients.as_ref().filter(|clients| {
+            let clients = pki.client_secret.as_ref().filter(|clients| {
                 let since = clients.since.filter(|_| *side == Side::Client);
                 since.is_some_and(|since| is_grace_over(facts, *side, since))
             });
-            let authority = authority.map(|own| (names.authority(*side), &own.target));
-            let clients = clients.map(|own| (names.client_secret(), &own.target));
+            let authority = authority.map(|secret| (names.authority(*side), &secret.preconditions));
+            let clients = clients.map(|secret| (names.client_secret(), &secret.preconditions));
             authority.into_iter().chain(clients)
         });
+
     let unused = pki
-        .caller
+        .operator_client
         .as_ref()
-        .filter(|_| !pki.given.contains_key(&Side::Client))
-        .map(|own| (names.caller_secret(), &own.target));
-    let (name, secret) = gone.chain(replaced).chain(unused).next()?;
-    Some(Step::Discard {
+        .filter(|_| !pki.external.contains_key(&Side::Client))
+        .map(|secret| (names.operator_secret(), &secret.preconditions));
+    let (name, secret) = of_removed_members.chain(replaced).chain(unused).next()?;
+    Some(Step::DeleteSecret {
         name,
         secret: secret.clone(),
     })
@@ -554,242 +621,56 @@ fn delete_superseded(facts: &Facts<'_>) -> Option<Step> {
 
 /// Deletes the Secrets and the CA bundle after TLS is disabled.
 fn delete_all(facts: &Facts<'_>) -> Option<Step> {
-    let (names, pki) = (&facts.seen.names, &facts.seen.pki);
-    let mut members = facts.seen.members.values();
-    if members.any(|seen| tls_modes(names, seen).any(TlsMode::has_certificates)) {
+    let names = &facts.observed.names;
+    let pki = &facts.observed.pki;
+    let mut members = facts.observed.members.values();
+    if members.any(|member| tls_modes(names, member).any(TlsMode::has_certificates)) {
         return None;
     }
+
     let authorities = Side::ALL.into_iter().filter_map(|side| {
         let authority = pki.authority(side)?;
-        Some((names.authority(side), &authority.target))
+        Some((names.authority(side), &authority.preconditions))
     });
     let clients = pki
-        .clients
+        .client_secret
         .iter()
-        .map(|own| (names.client_secret(), &own.target));
+        .map(|secret| (names.client_secret(), &secret.preconditions));
     let members = pki
         .members
         .iter()
-        .map(|(number, own)| (names.certificates(*number), &own.target));
+        .map(|(number, secret)| (names.certificates(*number), &secret.preconditions));
     let caller = pki
-        .caller
+        .operator_client
         .iter()
-        .map(|own| (names.caller_secret(), &own.target));
+        .map(|secret| (names.operator_secret(), &secret.preconditions));
     let mut secrets = authorities.chain(clients).chain(caller).chain(members);
     if let Some((name, secret)) = secrets.next() {
         let secret = secret.clone();
-        return Some(Step::Discard { name, secret });
+        return Some(Step::DeleteSecret { name, secret });
     }
-    let trust = pki.trust.as_ref();
-    trust.map(|trust| Step::Unpublish(trust.target.clone()))
+    pki.ca_bundles
+        .as_ref()
+        .map(|trust| Step::DeleteCaBundles(trust.preconditions.clone()))
 }
 
 /// The TLS modes of a member's pod template and pod.
-pub(super) fn tls_modes(names: &Names, seen: &MemberSeen) -> impl Iterator<Item = TlsMode> {
-    let set = seen.set.as_ref().map(|set| &set.made);
-    let pod = seen.pod.as_ref().map(|pod| &pod.made);
-    let made = set.into_iter().chain(pod);
-    made.map(|made| names.cover_of(made))
+pub(super) fn tls_modes(names: &Names, member: &ObservedMember) -> impl Iterator<Item = TlsMode> {
+    let set = member.set.as_ref().map(|set| &set.template);
+    let pod = member.pod.as_ref().map(|pod| &pod.template);
+    let template = set.into_iter().chain(pod);
+    template.map(|template| template.effective_tls_mode(names))
 }
 
 /// Whether all members have loaded their current certificates and CA bundle, and so trust each other.
 pub(super) fn have_all_reloaded(facts: &Facts<'_>) -> bool {
     all_members(facts, |number| {
-        let expected = facts.seen.pki.expected_certificates(number);
+        let expected = facts.observed.pki.expected_certificates(number);
         expected.is_some() && loaded_files(facts, number) == expected.as_ref()
     })
 }
 
 /// Whether a member has yet to load new files. No watch reports that, so the operator must poll.
 pub(super) fn is_reload_pending(facts: &Facts<'_>) -> bool {
-    facts.seen.names.tls_mode().has_certificates() && member_awaiting_reload(facts).is_some()
-}
-
-/// Computes `status.tls`.
-pub(super) fn status(facts: &Facts<'_>) -> TlsStatus {
-    let seen = facts.seen;
-    let (enabled, change) = (seen.names.secure, tls::current_stage(facts));
-    let clients_said = tls::stale_confirmation(facts);
-    if !seen.names.tls_mode().has_certificates() {
-        return TlsStatus {
-            enabled,
-            change,
-            clients_said,
-            ..TlsStatus::default()
-        };
-    }
-    let leaves = seen.pki.members.values();
-    let leaves = leaves.flat_map(|leaves| Side::ALL.map(|side| leaves.of(side)));
-    let first = leaves.flatten().map(|leaf| leaf.until).min();
-    TlsStatus {
-        enabled,
-        change,
-        clients_said,
-        client_secret: seen
-            .pki
-            .clients
-            .as_ref()
-            .map(|_| seen.names.client_secret()),
-        client_ca: authority_status(facts, Side::Client),
-        peer_ca: authority_status(facts, Side::Peer),
-        not_after: first.map(Time),
-    }
-}
-
-fn authority_status(facts: &Facts<'_>, side: Side) -> Option<AuthorityStatus> {
-    let outdated_clients = match side {
-        Side::Client => outdated_clients::status(facts),
-        Side::Peer => None,
-    };
-    if let Some(given) = facts.seen.pki.given.get(&side) {
-        let trusted = Certificate::read(&given.trusted).into_iter().next()?;
-        return Some(AuthorityStatus {
-            not_after: Time(trusted.until),
-            name: trusted.name,
-            rotation: if !has_own_secrets(facts, side) && !trusts_former_ca(facts, side, given) {
-                None
-            } else if given.is_early {
-                Some(Rotation::Announcing)
-            } else if is_reissued(facts, side) {
-                Some(Rotation::Retiring)
-            } else {
-                Some(Rotation::Reissuing)
-            },
-            next: None,
-            waits_for_clients_until: None,
-            outdated_clients,
-        });
-    }
-    let authority = facts.seen.pki.authority(side)?;
-    let next = authority.next.as_ref().map(|issuer| &issuer.certificate);
-    let certificate = signer(authority).or(next)?;
-    let wait = active_clients_wait(facts).filter(|_| side == Side::Client);
-    Some(AuthorityStatus {
-        name: certificate.name.clone(),
-        not_after: Time(certificate.until),
-        next: next
-            .filter(|next| *next != certificate)
-            .map(|next| next.name.clone()),
-        waits_for_clients_until: wait.map(|wait| Time(wait.until)),
-        outdated_clients,
-        rotation: if next.is_some() {
-            Some(Rotation::Announcing)
-        } else if authority.old.is_empty() {
-            None
-        } else if is_reissued(facts, side) {
-            Some(Rotation::Retiring)
-        } else {
-            Some(Rotation::Reissuing)
-        },
-    })
-}
-
-/// Reports members whose host names an external certificate does not cover.
-fn uncovered_members(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let mut given = facts.seen.pki.given.values();
-    let given = given.find(|given| !given.unnamed.is_empty())?;
-    let hosts = given
-        .unnamed
-        .iter()
-        .map(|number| facts.seen.names.host(*number));
-    let message = format!(
-        "the certificate in the Secret {} is not valid for {}. These members keep their current certificate, and new \
-         ones are not added. The other members get the new certificate",
-        given.secret,
-        hosts.collect::<Vec<String>>().join(", ")
-    );
-    Some(ConditionReason::new("SANMismatch", message))
-}
-
-/// Reports names in `extraSANs` that the external certificate does not cover. Members still use it, because other
-/// clients connect by the names that it has.
-fn uncovered_sans(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let given = facts.seen.pki.given.get(&Side::Client)?;
-    let own = given.certificate()?;
-    let more = facts.seen.spec.tls.client.extra_sans.iter();
-    let missing: Vec<&str> = more
-        .filter(|host| !own.is_for(host))
-        .map(String::as_str)
-        .collect();
-    let message = format!(
-        "the certificate in the Secret {} is not valid for {}, which spec.tls.client.extraSANs lists. Members use it, \
-         but clients that connect by these names refuse it",
-        given.secret,
-        missing.join(", ")
-    );
-    (!missing.is_empty()).then(|| ConditionReason::new("SANMismatch", message))
-}
-
-/// The condition TLSReady: whether certificates are valid and in use.
-pub fn condition(facts: &Facts<'_>) -> (bool, ConditionReason) {
-    let seen = facts.seen;
-    if !seen.names.tls_mode().has_certificates() {
-        let message = "TLS is disabled, by spec.tls.enabled or since the cluster was created";
-        let plain = || (true, ConditionReason::new("TLSDisabled", message));
-        return tls::progress(facts).map_or_else(plain, |because| (false, because));
-    }
-    let wrong = seen
-        .pki
-        .given
-        .values()
-        .find_map(|given| given.problem.as_ref());
-    if let Some((reason, message)) = wrong {
-        let message = format!(
-            "the certificates that spec.tls names cannot be used: {message}. Members keep their current certificates, \
-             and no member is added"
-        );
-        return (false, ConditionReason::new(reason, message));
-    }
-    if let Some(because) = uncovered_members(facts).or_else(|| uncovered_sans(facts)) {
-        return (false, because);
-    }
-    let own = |side: &Side| !seen.pki.given.contains_key(side);
-    let lost = Side::ALL.into_iter().filter(own).find(|side| {
-        let authority = seen.pki.authority(*side);
-        authority.is_some_and(|authority| authority.current.is_none())
-    });
-    if let Some(side) = lost {
-        let message = format!(
-            "the {0} CA has no key: its Secret {1} was deleted or changed, or the certificates were provided by you \
-             before. A new CA replaces it once all members trust the new one. Clients with copies of ca.crt need the \
-             new file",
-            side.name(),
-            seen.names.authority(side)
-        );
-        return (false, ConditionReason::new("CAKeyLost", message));
-    }
-    if let Some(number) = member_awaiting_reload(facts) {
-        let member = seen.names.member(number);
-        let message = format!("waiting until member {member} uses its new certificates");
-        return (false, ConditionReason::new("MembersReload", message));
-    }
-    if let Some(because) = tls::progress(facts) {
-        return (false, because);
-    }
-    let rotating = Side::ALL.into_iter().find(|side| {
-        let status = authority_status(facts, *side);
-        status.is_some_and(|status| status.rotation.is_some())
-    });
-    match rotating {
-        Some(side) => {
-            let message = match active_clients_wait(facts) {
-                Some(ClientsWait { ca, until }) => format!(
-                    "the client CA is being replaced. Many clients read ca.crt only when they start, so members use \
-                     certificates of the old CA until {until}. Restart these clients before that time. When all \
-                     clients have the new ca.crt, you can end the wait: annotate the cluster with \
-                     {CLIENTS_TRUST}=\"{ca}\""
-                ),
-                None => format!(
-                    "the {} CA is being replaced; status.tls shows the progress",
-                    side.name()
-                ),
-            };
-            let message = message + &outdated_clients::describe(facts);
-            (true, ConditionReason::new("CARotation", message))
-        }
-        None => {
-            let message = "all members use their current certificates";
-            (true, ConditionReason::new("CertificatesInUse", message))
-        }
-    }
+    facts.observed.names.tls_mode().has_certificates() && member_awaiting_reload(facts).is_some()
 }

@@ -1,11 +1,13 @@
 //! Deferred steps. Little depends on Services, NetworkPolicies, certificates, changes of PVCs and pod templates. When
 //! such a step fails it is retried after a backoff, and repairs and restarts continue meanwhile.
 
+use crate::message::ConditionReason;
+
 use super::{
-    ConditionReason, Facts, Step, Verdict, WalStep, certificates,
-    leave::expired_volume_steps,
+    Facts, Step, Verdict, WalStep, certificates,
     member_objects::missing_sets,
-    shared::shared_object_steps,
+    retention::expired_volume_steps,
+    shared_objects::shared_object_steps,
     storage::{retention_steps, volume_steps},
 };
 
@@ -19,13 +21,13 @@ pub(super) fn first_not_deferred(
 
 /// Whether the step with this key has failed and its backoff is not over.
 pub(super) fn is_deferred(facts: &Facts<'_>, step: &str) -> bool {
-    let deferred = facts.seen.deferred.get(step);
-    deferred.is_some_and(|deferred| facts.seen.now < deferred.until)
+    let deferred = facts.observed.deferred.get(step);
+    deferred.is_some_and(|deferred| facts.observed.now < deferred.until)
 }
 
 /// How often in a row a step has failed.
 pub(super) fn failure_count(facts: &Facts<'_>, step: &Step) -> usize {
-    let deferred = facts.seen.deferred.get(step.key().as_ref());
+    let deferred = facts.observed.deferred.get(step.key().as_ref());
     deferred.map_or(0, |deferred| {
         usize::try_from(deferred.attempts).unwrap_or(usize::MAX)
     })
@@ -33,8 +35,8 @@ pub(super) fn failure_count(facts: &Facts<'_>, step: &Step) -> usize {
 
 /// Reports a step that is refused until a user acts. It stays reported during retries.
 pub(super) fn report_refusal(facts: &Facts<'_>, step: &Step) -> Option<ConditionReason> {
-    let deferred = facts.seen.deferred.get(step.key().as_ref())?;
-    let what = match step {
+    let deferred = facts.observed.deferred.get(step.key().as_ref())?;
+    let remedy = match step {
         // The cluster is ready without backups. BackupHealthy reports it.
         Step::Backup(_) => return None,
         Step::CreateNetworkPolicy | Step::ApplyNetworkPolicy => "Correct spec.networkPolicy",
@@ -55,7 +57,7 @@ pub(super) fn report_refusal(facts: &Facts<'_>, step: &Step) -> Option<Condition
         _ => "Grant the operator's service account this permission",
     };
     let message = format!(
-        "{}. {what}. Everything else continues, and this is retried every few minutes",
+        "{}. {remedy}. Everything else continues, and this is retried every few minutes",
         deferred.message
     );
     Some(ConditionReason::new(deferred.refused?, message))
@@ -78,9 +80,9 @@ pub(super) fn report_deferred(facts: &Facts<'_>, step: &Step) -> Option<Verdict>
         return None;
     }
     Some(match report_refusal(facts, step) {
-        Some(because) => Verdict::stalled(because.reason, because.message),
+        Some(cause) => Verdict::stalled(cause.reason, cause.message),
         None => {
-            let message = &facts.seen.deferred.get(step.key().as_ref())?.message;
+            let message = &facts.observed.deferred.get(step.key().as_ref())?.message;
             let message = format!("{message}; retrying soon");
             Verdict::working(Step::Wait, "RequestFailed", message)
         }
@@ -92,12 +94,12 @@ pub(super) fn report_failed_requests(facts: &Facts<'_>) -> Option<Verdict> {
     // A missing StatefulSet may be why there is no quorum.
     let set = missing_sets(facts, None).find_map(|step| report_deferred(facts, &step));
     set.or_else(|| {
-        facts.seen.list.as_ref()?;
-        let needless = certificates::delete_unused(facts).map(Step::Certificates);
-        let left = expired_volume_steps(facts).chain(needless);
+        facts.observed.member_list.as_ref()?;
+        let unused = certificates::delete_unused(facts).map(Step::Certificates);
+        let cleanup = expired_volume_steps(facts).chain(unused);
         let mut steps = shared_object_steps(facts)
             .chain(volume_steps(facts))
-            .chain(left);
+            .chain(cleanup);
         steps.find_map(|step| report_deferred(facts, &step))
     })
 }

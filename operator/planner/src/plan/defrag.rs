@@ -13,12 +13,15 @@ use crds::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::{names::DEFRAGMENT, observe::MemberSeen, report, schedule::Schedule};
+use crate::{
+    names::DEFRAGMENT, observed::member::ObservedMember, schedule::Schedule, time::saturating_add,
+};
 
 use super::{
     Facts, Step, Verdict,
-    leave::transfer_leadership,
-    operation::{new_operation, run_operation, saturating_add},
+    leadership::transfer_leadership,
+    operation::{new_operation, run_operation},
+    report,
 };
 
 /// A scheduled run is skipped if it cannot begin within this time: one that is meant for the night must not run at
@@ -33,30 +36,32 @@ const MAX_HISTORY: usize = 10;
 
 /// Begins a run when one is due, and defragments the next member.
 pub(super) fn defragment(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
-    if facts.cluster_id.is_none() || facts.seen.list.is_none() {
+    if facts.cluster_id.is_none() || facts.observed.member_list.is_none() {
         return None;
     }
     let mut state = status.defrag.take().unwrap_or_default();
     let unreadable = follow_schedule(facts, &mut state).err();
     if let Some(run) = &mut state.run {
         // If the clock was set back, no member would count as defragmented until it reaches the start time again.
-        run.started_at.0 = run.started_at.0.min(facts.seen.now);
+        run.started_at.0 = run.started_at.0.min(facts.observed.now);
     }
     finish_run(facts, &mut state);
-    if state.run.is_none() && report::all_ready(facts) {
+
+    if state.run.is_none() && report::are_all_ready(facts) {
         state.run = due_cause(facts, &mut state).map(|cause| DefragRun {
             cause,
-            started_at: Time(facts.seen.now),
+            started_at: Time(facts.observed.now),
             ended_at: None,
             size_before: largest_db_size(facts),
             size_after: None,
             message: None,
         });
     }
+
     let next = next_member(facts, &state).zip(state.run.clone());
     status.defrag = Some(state).filter(|state| *state != DefragStatus::default());
     if let Some((member, run)) = next {
-        let mut operation = new_operation(facts.seen, OperationType::Defragment, member, None);
+        let mut operation = new_operation(facts.observed, OperationType::Defragment, member, None);
         operation.id = format!("{}-{}", operation.id, run.started_at.0.as_second());
         status.operation = Some(operation);
         return run_operation(facts, status);
@@ -68,27 +73,27 @@ pub(super) fn defragment(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> O
 /// The next step for the member that is being defragmented.
 pub(super) fn defragment_member(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
     let number = operation.member;
-    let member = facts.seen.names.member(number);
+    let member = facts.observed.names.member(number);
     let working = |step, message: &str| {
         let message = format!("{member}: {message}");
         Some(Verdict::working(step, "Defragmenting", message))
     };
-    let seen = facts.seen.members.get(&number)?;
+    let member = facts.observed.members.get(&number)?;
     if facts.is_leader(number) && facts.voters.len() > 1 {
-        return match transfer_leadership(facts, number, seen) {
+        return match transfer_leadership(facts, number, member) {
             Some(step) => working(step, "transferring leadership before the defragmentation"),
             None => working(Step::Wait, "waiting for a member that can become leader"),
         };
     }
-    working(defragment_step(number, seen)?, "defragmenting")
+    working(defragment_step(number, member)?, "defragmenting")
 }
 
 /// The step that defragments a member.
-pub(super) fn defragment_step(member: i64, seen: &MemberSeen) -> Option<Step> {
+pub(super) fn defragment_step(member: i64, observed_member: &ObservedMember) -> Option<Step> {
     Some(Step::Defragment {
         member,
-        address: seen.pod.as_ref()?.ip.clone()?,
-        volume: seen.volume.as_ref()?.target.uid.clone(),
+        address: observed_member.pod.as_ref()?.ip.clone()?,
+        volume: observed_member.volume.as_ref()?.preconditions.uid.clone(),
     })
 }
 
@@ -98,47 +103,54 @@ pub(super) fn is_needed(
     status: &EtcdClusterStatus,
     operation: &Operation,
 ) -> bool {
-    let state = status.defrag.as_ref();
-    state.and_then(|state| next_member(facts, state)) == Some(operation.member)
+    status
+        .defrag
+        .as_ref()
+        .and_then(|state| next_member(facts, state))
+        == Some(operation.member)
 }
 
 /// The next member of the current run: followers first, by number.
 fn next_member(facts: &Facts<'_>, state: &DefragStatus) -> Option<i64> {
     let run = state.run.as_ref()?;
-    let now = facts.seen.now;
-    let is_on = run.started_at.0 <= now && now < saturating_add(run.started_at.0, MAX_RUN_TIME);
-    if !is_on || !report::all_ready(facts) {
+    let now = facts.observed.now;
+    let is_running =
+        run.started_at.0 <= now && now < saturating_add(run.started_at.0, MAX_RUN_TIME);
+    if !is_running || !report::are_all_ready(facts) {
         return None;
     }
-    let left = remaining_members(facts, run).into_iter();
-    left.min_by_key(|number| (facts.is_leader(*number), *number))
+    remaining_members(facts, run)
+        .into_iter()
+        .min_by_key(|number| (facts.is_leader(*number), *number))
 }
 
 /// The members that the run has not defragmented yet.
 fn remaining_members(facts: &Facts<'_>, run: &DefragRun) -> Vec<i64> {
-    let volume = |number: &i64| facts.seen.members.get(number)?.volume.as_ref();
-    let had_its_turn = |number: &i64| {
+    let volume = |number: &i64| facts.observed.members.get(number)?.volume.as_ref();
+    let is_defragmented = |number: &i64| {
         let last = volume(number).and_then(|volume| volume.defragmented);
         last.is_some_and(|last| last >= run.started_at.0)
     };
     let voters = facts.voter_numbers();
-    let left = voters.filter(|number| !had_its_turn(number));
-    left.filter(|number| run.cause != DefragCause::Rule || matches_rule(facts, *number))
+    let remaining = voters.filter(|number| !is_defragmented(number));
+    remaining
+        .filter(|number| run.cause != DefragCause::Rule || matches_rule(facts, *number))
         .collect()
 }
 
 /// Ends the run when all its members are defragmented, or when it takes too long.
 fn finish_run(facts: &Facts<'_>, state: &mut DefragStatus) {
     let Some(run) = &state.run else { return };
-    let now = facts.seen.now;
-    let left = remaining_members(facts, run);
-    let done = left.is_empty() && report::all_ready(facts);
+    let now = facts.observed.now;
+    let remaining = remaining_members(facts, run);
+    let done = remaining.is_empty() && report::are_all_ready(facts);
     if !done && now < saturating_add(run.started_at.0, MAX_RUN_TIME) {
         return;
     }
-    let names: Vec<String> = left
+
+    let names: Vec<String> = remaining
         .iter()
-        .map(|number| facts.seen.names.member(*number))
+        .map(|number| facts.observed.names.member(*number))
         .collect();
     let message = (!done).then(|| {
         format!(
@@ -150,6 +162,7 @@ fn finish_run(facts: &Facts<'_>, state: &mut DefragStatus) {
             }
         )
     });
+
     let ended = DefragRun {
         ended_at: Some(Time(now)),
         size_after: largest_db_size(facts),
@@ -173,28 +186,31 @@ fn largest_db_size(facts: &Facts<'_>) -> Option<String> {
 
 /// Updates the time of the next scheduled run. A run that is too late is skipped.
 fn follow_schedule(facts: &Facts<'_>, state: &mut DefragStatus) -> Result<(), String> {
-    let spec = facts.seen.spec.defrag.as_ref();
+    let spec = facts.observed.spec.defrag.as_ref();
     let Some(cron) = spec.and_then(|spec| spec.schedule.as_deref()) else {
-        (state.schedule, state.next_run_time) = (None, None);
+        state.schedule = None;
+        state.next_run_time = None;
         return Ok(());
     };
     let zone = spec.and_then(|spec| spec.time_zone.as_deref());
-    let own = format!("{cron} {}", zone.unwrap_or("UTC"));
-    let now = facts.seen.now;
+    let schedule = format!("{cron} {}", zone.unwrap_or("UTC"));
+    let now = facts.observed.now;
     let next = state
         .next_run_time
         .as_ref()
         .map(|next| next.0)
-        .filter(|_| state.schedule.as_ref() == Some(&own));
-    let come = next.filter(|next| *next <= now);
-    if come.is_some_and(|come| now <= saturating_add(come, MAX_START_DELAY)) {
+        .filter(|_| state.schedule.as_ref() == Some(&schedule));
+
+    let due = next.filter(|next| *next <= now);
+    if due.is_some_and(|due| now <= saturating_add(due, MAX_START_DELAY)) {
         return Ok(());
     }
+
     // Recompute it even if it is set: a clock that was ahead may have put it far into the future.
     let following = Schedule::read(cron, zone).map(|schedule| schedule.next_after(now));
-    state.schedule = following.is_ok().then_some(own);
+    state.schedule = following.is_ok().then_some(schedule);
     state.next_run_time = following.clone().ok().flatten().map(Time);
-    if let Some(missed) = come {
+    if let Some(missed) = due {
         let message =
             "skipped: for an hour the cluster was not healthy, or no operator was running";
         record_run(
@@ -214,11 +230,11 @@ fn follow_schedule(facts: &Facts<'_>, state: &mut DefragStatus) -> Result<(), St
 
 /// The cause of a run that is due now, if any.
 fn due_cause(facts: &Facts<'_>, state: &mut DefragStatus) -> Option<DefragCause> {
-    let now = facts.seen.now;
-    let asked = facts.seen.annotations.get(DEFRAGMENT);
-    if state.request.as_ref() != asked {
-        state.request = asked.cloned();
-        if asked.is_some() {
+    let now = facts.observed.now;
+    let request = facts.observed.annotations.get(DEFRAGMENT);
+    if state.request.as_ref() != request {
+        state.request = request.cloned();
+        if request.is_some() {
             return Some(DefragCause::Annotation);
         }
     }
@@ -235,34 +251,34 @@ fn due_cause(facts: &Facts<'_>, state: &mut DefragStatus) -> Option<DefragCause>
         .filter_map(|run| run.ended_at.as_ref())
         .map(|ended| ended.0)
         .max();
-    let rested = last.is_none_or(|last| saturating_add(last, MIN_RULE_INTERVAL) <= now);
+    let is_interval_over = last.is_none_or(|last| saturating_add(last, MIN_RULE_INTERVAL) <= now);
     let mut voters = facts
         .voter_numbers()
         .filter(|number| matches_rule(facts, *number));
-    let may = rested && facts.seen.maintenance.is_allowed();
-    (may && voters.next().is_some()).then_some(DefragCause::Rule)
+    let is_allowed = is_interval_over && facts.observed.maintenance.is_allowed();
+    (is_allowed && voters.next().is_some()).then_some(DefragCause::Rule)
 }
 
 /// Whether a member matches `spec.defrag.rule`.
 fn matches_rule(facts: &Facts<'_>, number: i64) -> bool {
     let rule = facts
-        .seen
+        .observed
         .spec
         .defrag
         .as_ref()
         .and_then(|defrag: &Defrag| defrag.rule.as_ref());
-    let (Some(rule), Some(answer)) = (rule, facts.status_of(number)) else {
+    let (Some(rule), Some(response)) = (rule, facts.status_of(number)) else {
         return false;
     };
-    let free = answer.db_size.saturating_sub(answer.db_in_use);
-    let most = rule.free_space_above.as_ref().and_then(quantity::bytes);
-    let least = quantity::bytes(&rule.min_reclaim).unwrap_or_default();
-    let share = rule
+    let free = response.db_size.saturating_sub(response.db_in_use);
+    let max_free = rule.free_space_above.as_ref().and_then(quantity::bytes);
+    let min_reclaim = quantity::bytes(&rule.min_reclaim).unwrap_or_default();
+    let percent = rule
         .quota_usage_above
-        .and_then(|share| u128::try_from(share).ok());
-    let is_full = share.is_some_and(|share| {
-        answer.db_quota > 0
-            && u128::from(answer.db_size) * 100 > u128::from(answer.db_quota) * share
+        .and_then(|percent| u128::try_from(percent).ok());
+    let is_full = percent.is_some_and(|percent| {
+        response.db_quota > 0
+            && u128::from(response.db_size) * 100 > u128::from(response.db_quota) * percent
     });
-    most.is_some_and(|most| free > most) || (is_full && free >= least)
+    max_free.is_some_and(|max_free| free > max_free) || (is_full && free >= min_reclaim)
 }

@@ -14,10 +14,11 @@ use jiff::Timestamp;
 
 use crate::{
     etcd::{ALARM, Alarm, AlarmKind, Hash, Member, StatusReport, USER_EMPTY},
-    observe::{DATA_LOST, MemberSeen, Observed},
+    observed::{Observed, member::ObservedMember, pod::DATA_LOST},
+    time::saturating_add,
 };
 
-use super::{grow::running_pod, hex, operation::saturating_add};
+use super::{grow::running_pod, hex};
 
 /// The smallest majority.
 pub fn quorum(members: usize) -> usize {
@@ -28,7 +29,7 @@ pub fn quorum(members: usize) -> usize {
 #[derive(Clone, Debug)]
 pub struct Facts<'a> {
     /// The observed state.
-    pub seen: &'a Observed,
+    pub observed: &'a Observed,
     /// The etcd cluster ID: from the status or, if that was lost, from PVCs and members.
     pub cluster_id: Option<String>,
     /// The voting members in etcd's member list.
@@ -41,19 +42,19 @@ pub struct Facts<'a> {
 
 impl<'a> Facts<'a> {
     /// Derives the facts from the observed state.
-    pub fn of(seen: &'a Observed) -> Self {
-        let list = seen.list.as_deref().unwrap_or_default();
+    pub fn of(observed: &'a Observed) -> Self {
+        let list = observed.member_list.as_deref().unwrap_or_default();
         let (learners, voters) = list.iter().partition(|member| member.learner);
-        let latched = seen
+        let stored = observed
             .backups
             .next_cluster_id()
-            .or(seen.status.cluster_id.as_ref());
+            .or(observed.status.cluster_id.as_ref());
         Self {
-            cluster_id: latched.cloned().or_else(|| recover_cluster_id(seen)),
-            seen,
+            cluster_id: stored.cloned().or_else(|| recover_cluster_id(observed)),
+            observed,
             voters,
             learners,
-            numbers: member_numbers(seen, list),
+            numbers: member_numbers(observed, list),
         }
     }
 
@@ -66,7 +67,7 @@ impl<'a> Facts<'a> {
     pub fn names_of(&self, numbers: impl IntoIterator<Item = i64>) -> String {
         let names = numbers
             .into_iter()
-            .map(|number| self.seen.names.member(number));
+            .map(|number| self.observed.names.member(number));
         names.collect::<Vec<String>>().join(", ")
     }
 
@@ -103,22 +104,22 @@ impl<'a> Facts<'a> {
     /// StatefulSet controller acts.
     pub fn is_healthy(&self, number: i64) -> bool {
         let set = self
-            .seen
+            .observed
             .members
             .get(&number)
-            .and_then(|seen| seen.set.as_ref());
-        let answer = self
+            .and_then(|member| member.set.as_ref());
+        let response = self
             .status_of(number)
             .filter(|_| set.is_none_or(|set| !set.stopped));
-        answer.is_some_and(|answer| {
+        response.is_some_and(|response| {
             let alarm = |error: &String| error.contains(ALARM);
-            answer.leader != 0 && answer.errors.iter().all(alarm) && !self.is_corrupt(number)
+            response.leader != 0 && response.errors.iter().all(alarm) && !self.is_corrupt(number)
         })
     }
 
     /// Whether a CORRUPT alarm is active. A member that joins then could receive corrupt data.
     pub fn has_corrupt_alarm(&self) -> bool {
-        self.seen.corrupt_alarms().next().is_some()
+        self.observed.corrupt_alarms().next().is_some()
     }
 
     /// Whether a voter's data differs from the majority's. This needs an active CORRUPT alarm. The member that the
@@ -128,24 +129,24 @@ impl<'a> Facts<'a> {
             return false;
         }
         // Hashes were compared when its replacement began, and hashing takes long.
-        let operation = self.seen.status.operation.as_ref();
+        let operation = self.observed.status.operation.as_ref();
         if operation.and_then(Operation::lost_member) == Some(number) {
             return true;
         }
-        let named = self.list_entry(number).is_some_and(|member| {
+        let is_in_alarm = self.list_entry(number).is_some_and(|member| {
             let kind = AlarmKind::Corrupt;
             let member = member.id;
-            self.seen.alarms.contains(&Alarm { kind, member })
+            self.observed.alarms.contains(&Alarm { kind, member })
         });
-        match (self.majority_hash(), self.seen.hashes.get(&number)) {
+        match (self.majority_hash(), self.observed.hashes.get(&number)) {
             // The hash of a lagging member proves nothing yet.
-            (Some(most), Some(own)) => own.revision >= most.revision && *own != most,
-            (Some(_), None) => named,
+            (Some(majority), Some(hash)) => hash.revision >= majority.revision && *hash != majority,
+            (Some(_), None) => is_in_alarm,
             // A user may have named the other member as the corrupt one.
             (None, _) => {
-                let replace = &self.seen.replace;
-                let chosen = !replace.is_empty() && !replace.contains(&number);
-                named && self.voters.len() == 1 && !chosen
+                let replace = &self.observed.replace;
+                let is_other_chosen = !replace.is_empty() && !replace.contains(&number);
+                is_in_alarm && self.voters.len() == 1 && !is_other_chosen
             }
         }
     }
@@ -154,11 +155,12 @@ impl<'a> Facts<'a> {
     pub fn majority_hash(&self) -> Option<Hash> {
         let voters = self.voter_numbers();
         let hashes: Vec<&Hash> = voters
-            .filter_map(|number| self.seen.hashes.get(&number))
+            .filter_map(|number| self.observed.hashes.get(&number))
             .collect();
-        let least = quorum(self.voters.len()).max(2);
-        let same = |hash: &&&Hash| hashes.iter().filter(|other| *other == *hash).count() >= least;
-        hashes.iter().find(same).map(|hash| **hash)
+        let min_voters = quorum(self.voters.len()).max(2);
+        let is_majority =
+            |hash: &&&Hash| hashes.iter().filter(|other| *other == *hash).count() >= min_voters;
+        hashes.iter().find(is_majority).map(|hash| **hash)
     }
 
     /// Whether a member responds at all, even if only with an authentication error.
@@ -168,18 +170,21 @@ impl<'a> Facts<'a> {
 
     /// Whether a member rejects the operator: authentication is enabled, and no certificate names the operator's user.
     pub fn refuses_operator(&self, number: i64) -> bool {
-        let seen = self.seen.members.get(&number);
-        let answer = seen.and_then(|seen| seen.answer.as_ref());
-        answer.is_some_and(|answer| {
-            let refused = answer.as_ref().err();
+        let member = self.observed.members.get(&number);
+        let response = member.and_then(|member| member.response.as_ref());
+        response.is_some_and(|response| {
+            let refused = response.as_ref().err();
             refused.is_some_and(|error| error.contains(USER_EMPTY))
         })
     }
 
     /// Members in etcd's member list that the operator did not add. Their health is unknown.
     pub fn unknown_members(&self) -> impl Iterator<Item = &'a Member> {
-        let all = self.voters.iter().chain(&self.learners).copied();
-        all.filter(|member| self.member_number(member).is_none())
+        self.voters
+            .iter()
+            .chain(&self.learners)
+            .copied()
+            .filter(|member| self.member_number(member).is_none())
     }
 
     /// Whether there are more managed voters than `spec.replicas`. Unknown members never cause a scale-in.
@@ -201,27 +206,27 @@ impl<'a> Facts<'a> {
 
     /// Whether all voters other than this member are healthy.
     pub fn others_healthy(&self, number: i64) -> bool {
-        let own = self.is_voter(number) && self.is_healthy(number);
+        let is_healthy_voter = self.is_voter(number) && self.is_healthy(number);
         let others = self.voters.len() - usize::from(self.is_voter(number));
-        self.healthy_voters() - usize::from(own) == others
+        self.healthy_voters() - usize::from(is_healthy_voter) == others
     }
 
     /// Whether etcd accepts another member. Even for a learner, a quorum of the enlarged cluster must be connected.
-    pub fn may_add(&self) -> bool {
+    pub fn can_add_member(&self) -> bool {
         let voters = self.voters.len();
         !self.has_corrupt_alarm() && (voters == 1 || self.healthy_voters() >= quorum(voters + 1))
     }
 
     /// Whether a member may join to reach `spec.replicas`. With an even number of voters it may also join while one is
     /// unhealthy: the quorum stays the same, and the cluster tolerates one more failure.
-    pub fn may_join(&self) -> bool {
+    pub fn can_join(&self) -> bool {
         let even = self.voters.len().is_multiple_of(2);
-        self.all_voters_healthy() || (even && self.may_add())
+        self.all_voters_healthy() || (even && self.can_add_member())
     }
 
     /// The desired number of members, `spec.replicas`.
     pub fn desired_voters(&self) -> usize {
-        usize::try_from(self.seen.spec.replicas).unwrap_or_default()
+        usize::try_from(self.observed.spec.replicas).unwrap_or_default()
     }
 
     /// How many voters are missing.
@@ -246,9 +251,12 @@ impl<'a> Facts<'a> {
 
     /// A member's entry in the last written status.
     pub fn last_status(&self, number: i64) -> Option<&'a MemberStatus> {
-        let name = self.seen.names.member(number);
-        let mut last = self.seen.status.members.iter();
-        last.find(|member| member.name == name)
+        let name = self.observed.names.member(number);
+        self.observed
+            .status
+            .members
+            .iter()
+            .find(|member| member.name == name)
     }
 
     /// Whether a member was a voter according to the last written status.
@@ -260,33 +268,37 @@ impl<'a> Facts<'a> {
     /// The members whose bootstrap record says `run`. Without etcd's member list this is the best estimate of the
     /// voters.
     pub fn established_members(&self) -> Vec<i64> {
-        let runs = |seen: &MemberSeen| {
-            seen.bootstrap_record().map(|record| record.action) == Some(Action::Run)
+        let runs = |member: &ObservedMember| {
+            member.bootstrap_record().map(|record| record.action) == Some(Action::Run)
         };
-        let settled = self.seen.members.iter().filter(|(_, seen)| runs(seen));
-        settled.map(|(number, _)| *number).collect()
+        let established = self
+            .observed
+            .members
+            .iter()
+            .filter(|(_, member)| runs(member));
+        established.map(|(number, _)| *number).collect()
     }
 
     /// A member's response to the status request.
     pub(super) fn status_of(&self, number: i64) -> Option<&'a StatusReport> {
-        let seen = self.seen.members.get(&number)?;
-        seen.answer.as_ref()?.as_ref().ok()
+        let member = self.observed.members.get(&number)?;
+        member.response.as_ref()?.as_ref().ok()
     }
 
     /// Whether a member reports another cluster ID than the known one.
     pub fn is_foreign(&self, number: i64) -> bool {
-        let said = self
+        let reported = self
             .status_of(number)
-            .map(|answer| answer.cluster_id)
+            .map(|response| response.cluster_id)
             .filter(|id| *id != 0)
             .map(hex);
-        said.is_some() && self.cluster_id.is_some() && said != self.cluster_id
+        reported.is_some() && self.cluster_id.is_some() && reported != self.cluster_id
     }
 
     /// Whether a member reports itself as the leader.
     pub fn is_leader(&self, number: i64) -> bool {
-        let own = self.list_entry(number).map(|member| member.id);
-        own.is_some() && self.status_of(number).map(|answer| answer.leader) == own
+        let own_value = self.list_entry(number).map(|member| member.id);
+        own_value.is_some() && self.status_of(number).map(|response| response.leader) == own_value
     }
 
     /// Whether a learner is healthy and has nearly all of the voters' log.
@@ -299,15 +311,15 @@ impl<'a> Facts<'a> {
         let voters = self.voter_numbers();
         let indexes = voters.filter_map(|voter| Some(self.status_of(voter)?.raft_index));
         let leader = u128::from(indexes.max().unwrap_or_default());
-        let own = self.status_of(number).map(|answer| answer.raft_index);
-        own.is_some_and(|own| u128::from(own) * 10 >= leader * 9)
+        let own_value = self.status_of(number).map(|response| response.raft_index);
+        own_value.is_some_and(|own_value| u128::from(own_value) * 10 >= leader * 9)
     }
 
     /// Whether a user has named a voter as corrupt, and another voter is healthy.
     fn has_user_named_corrupt(&self) -> bool {
-        let named = |number: &i64| self.seen.replace.contains(number);
-        let mut right = self.voter_numbers().filter(|number| !named(number));
-        right.any(|number| self.is_healthy(number))
+        let named = |number: &i64| self.observed.replace.contains(number);
+        let mut others = self.voter_numbers().filter(|number| !named(number));
+        others.any(|number| self.is_healthy(number))
             && self.voter_numbers().any(|number| named(&number))
     }
 
@@ -317,48 +329,51 @@ impl<'a> Facts<'a> {
     /// During a CORRUPT alarm only a corrupt member is removed, because the others determine which data is right. Once
     /// a user has named the corrupt member, an unhealthy one may be removed first.
     pub fn can_spare(&self, number: i64) -> bool {
-        let own = self.is_healthy(number);
-        let wrong = self.is_corrupt(number) || self.seen.replace.contains(&number);
-        if self.has_corrupt_alarm() && !wrong && (own || !self.has_user_named_corrupt()) {
+        let is_healthy = self.is_healthy(number);
+        let is_suspect = self.is_corrupt(number) || self.observed.replace.contains(&number);
+        if self.has_corrupt_alarm() && !is_suspect && (is_healthy || !self.has_user_named_corrupt())
+        {
             return false;
         }
         let others = self.voters.len().saturating_sub(1);
-        let healthy = self.healthy_voters().saturating_sub(usize::from(own));
+        let healthy = self
+            .healthy_voters()
+            .saturating_sub(usize::from(is_healthy));
         // During a CORRUPT alarm no member serves clients.
-        let serves = own && !self.has_corrupt_alarm();
+        let serves = is_healthy && !self.has_corrupt_alarm();
         others > 0 && healthy >= quorum(others) && (!serves || healthy == others)
     }
 
     /// Whether the others keep a quorum while this voter is down for a moment.
     pub fn can_pause(&self, number: i64) -> bool {
-        let own = self.is_voter(number) && self.is_healthy(number);
-        self.healthy_voters() - usize::from(own) >= quorum(self.voters.len())
+        let is_healthy = self.is_voter(number) && self.is_healthy(number);
+        self.healthy_voters() - usize::from(is_healthy) >= quorum(self.voters.len())
     }
 
     /// Whether the certificates that a member's pod mounts exist, or it needs none.
     pub fn has_certificates(&self, number: i64) -> bool {
-        !self.seen.names.tls_mode().has_certificates()
-            || self.seen.pki.members.contains_key(&number)
+        !self.observed.names.tls_mode().has_certificates()
+            || self.observed.pki.members.contains_key(&number)
     }
 
     /// Whether a member has a StatefulSet, a bootstrap record or a PVC. A terminating pod alone does not count.
     pub fn has_objects(&self, number: i64) -> bool {
-        let seen = self.seen.members.get(&number);
-        seen.is_some_and(|seen| {
-            seen.set.is_some() || seen.record.is_some() || seen.volume.is_some()
+        let member = self.observed.members.get(&number);
+        member.is_some_and(|member| {
+            member.set.is_some() || member.record.is_some() || member.volume.is_some()
         })
     }
 
     /// Whether a member was removed from etcd. Its bootstrap record says that it belongs to the cluster, but the member
     /// list, which was read after the record, lacks it. A member that left before it joined is known by its retired PVC.
     pub fn is_removed(&self, number: i64) -> bool {
-        let seen = self.seen.members.get(&number);
-        let action = seen
-            .and_then(MemberSeen::bootstrap_record)
+        let member = self.observed.members.get(&number);
+        let action = member
+            .and_then(ObservedMember::bootstrap_record)
             .map(|record| record.action);
         let has_joined = matches!(action, Some(Action::Run | Action::Join | Action::ForceNew));
-        let is_retired = action.is_some() && self.seen.retired.contains_key(&number);
-        self.seen.list.is_some()
+        let is_retired = action.is_some() && self.observed.retired.contains_key(&number);
+        self.observed.member_list.is_some()
             && self.cluster_id.is_some()
             && (has_joined || is_retired)
             && self.list_entry(number).is_none()
@@ -366,12 +381,14 @@ impl<'a> Facts<'a> {
 
     /// Members whose bootstrap record says `force-new`. It says so while any object of a discarded member is left.
     pub fn forced_members(&self) -> impl Iterator<Item = i64> {
-        let forced = |seen: &MemberSeen| {
-            let action = seen.bootstrap_record().map(|record| record.action);
+        let forced = |member: &ObservedMember| {
+            let action = member.bootstrap_record().map(|record| record.action);
             action == Some(Action::ForceNew)
         };
-        let members = self.seen.members.iter();
-        members.filter_map(move |(number, seen)| forced(seen).then_some(*number))
+        self.observed
+            .members
+            .iter()
+            .filter_map(move |(number, member)| forced(member).then_some(*number))
     }
 
     /// Members that exist and are not voters yet. Those that have caught up come first, then those with a running pod,
@@ -381,7 +398,7 @@ impl<'a> Facts<'a> {
             .learners
             .iter()
             .filter_map(|learner| self.member_number(learner));
-        let known = self.seen.members.keys().copied();
+        let known = self.observed.members.keys().copied();
         let all: BTreeSet<i64> = known
             .filter(|number| self.has_objects(*number))
             .chain(learners)
@@ -391,7 +408,7 @@ impl<'a> Facts<'a> {
             .filter(|number| !self.is_voter(*number) && !self.is_removed(*number))
             .collect();
         let runs = |number| {
-            self.seen
+            self.observed
                 .members
                 .get(&number)
                 .and_then(running_pod)
@@ -412,16 +429,21 @@ impl<'a> Facts<'a> {
     pub fn unreachable_since(&self, number: i64) -> Option<Timestamp> {
         if self.node_problem(number).is_some() {
             let node = self.last_status(number)?.node.as_ref()?;
-            return self.seen.nodes.get(node)?.since;
+            return self.observed.nodes.get(node)?.since;
         }
-        self.seen.members.get(&number)?.pod.as_ref()?.ends_at
+        self.observed
+            .members
+            .get(&number)?
+            .pod
+            .as_ref()?
+            .deletion_deadline
     }
 
     /// A message if a member's node is gone or not ready.
     pub fn node_problem(&self, number: i64) -> Option<String> {
-        let member = self.seen.names.member(number);
+        let member = self.observed.names.member(number);
         let name = self.last_status(number)?.node.as_ref()?;
-        let node = self.seen.nodes.get(name)?;
+        let node = self.observed.nodes.get(name)?;
         if node.gone {
             Some(format!("the node {name} of member {member} is gone"))
         } else if !node.ready {
@@ -432,54 +454,56 @@ impl<'a> Facts<'a> {
     }
 
     /// A message if a member's pod still exists `patience` after it should have terminated.
-    pub fn stuck_terminating(&self, number: i64, patience: Duration) -> Option<String> {
-        let pod = self.seen.members.get(&number)?.pod.as_ref()?;
-        let late = saturating_add(pod.ends_at?, patience) < self.seen.now;
-        let member = self.seen.names.member(number);
+    pub fn stuck_terminating(&self, number: i64, timeout: Duration) -> Option<String> {
+        let pod = self.observed.members.get(&number)?.pod.as_ref()?;
+        let late = saturating_add(pod.deletion_deadline?, timeout) < self.observed.now;
+        let member = self.observed.names.member(number);
         late.then(|| format!("the pod of member {member} does not terminate"))
     }
 
     /// A message if a member's pod has waited for its sandbox for longer than `unreachableTimeout`. Its volume may
     /// never attach.
     fn stuck_attaching(&self, number: i64) -> Option<String> {
-        let pod = self.seen.members.get(&number)?.pod.as_ref()?;
-        let patience = duration::of(&self.seen.spec.repair.unreachable_timeout)?;
-        let over = saturating_add(pod.unprepared?, patience) <= self.seen.now;
-        let member = self.seen.names.member(number);
+        let pod = self.observed.members.get(&number)?.pod.as_ref()?;
+        let timeout = duration::parse(&self.observed.spec.repair.unreachable_timeout)?;
+        let over = saturating_add(pod.sandbox_not_ready_since?, timeout) <= self.observed.now;
+        let member = self.observed.names.member(number);
         over.then(|| format!("the volume of member {member} cannot be attached to its node"))
     }
 
     /// Whether a member's data is lost: its PVC or volume is gone, or the server found the volume empty.
     pub fn has_lost_data(&self, number: i64) -> bool {
-        let Some(seen) = self.seen.members.get(&number) else {
+        let Some(member) = self.observed.members.get(&number) else {
             // It is in etcd's member list, but has no Kubernetes objects left.
             return self.list_entry(number).is_some();
         };
-        let began = seen
+        let has_begun = member
             .bootstrap_record()
             .is_some_and(|record| record.action != Action::Hold);
-        let volume = seen.volume.as_ref();
-        let volume = volume.is_none_or(|volume| volume.is_ending() || volume.lacks_wal())
-            && (seen.set.is_some() || began);
-        let refused = seen.pod.as_ref().and_then(|pod| pod.refused.as_ref());
+        let volume = member
+            .volume
+            .as_ref()
+            .is_none_or(|volume| volume.is_lost_or_deleting() || volume.lacks_wal())
+            && (member.set.is_some() || has_begun);
+        let refused = member.pod.as_ref().and_then(|pod| pod.refused.as_ref());
         volume || refused.is_some_and(|refused| refused.reason == DATA_LOST)
     }
 }
 
 /// Maps etcd member IDs to member numbers. A member is recognized by its peer URL or, if a user changed that, by its ID
 /// or name.
-fn member_numbers(seen: &Observed, list: &[Member]) -> BTreeMap<u64, i64> {
+fn member_numbers(observed: &Observed, list: &[Member]) -> BTreeMap<u64, i64> {
     let by_url = list
         .iter()
-        .filter_map(|entry| Some((entry.id, seen.names.number_called(&entry.peer_urls)?)));
+        .filter_map(|entry| Some((entry.id, observed.names.number_of_urls(&entry.peer_urls)?)));
     let mut numbers: BTreeMap<u64, i64> = by_url.collect();
     for entry in list {
         let known: BTreeSet<i64> = numbers.values().copied().collect();
-        let mut others = seen.members.iter();
-        let own = others.find(|(number, member)| {
-            !known.contains(number) && is_entry_of(seen, **number, member, entry)
+        let mut others = observed.members.iter();
+        let matching = others.find(|(number, member)| {
+            !known.contains(number) && is_entry_of(observed, **number, member, entry)
         });
-        if let Some((number, _)) = own {
+        if let Some((number, _)) = matching {
             numbers.entry(entry.id).or_insert(*number);
         }
     }
@@ -489,10 +513,13 @@ fn member_numbers(seen: &Observed, list: &[Member]) -> BTreeMap<u64, i64> {
 /// Whether an entry of the member list is this member, although it has none of its URLs. The member ID decides, if the
 /// status has it. Otherwise the name decides, except for a member that has yet to join: an unknown member can have the
 /// same name.
-fn is_entry_of(seen: &Observed, number: i64, member: &MemberSeen, entry: &Member) -> bool {
-    let name = seen.names.member(number);
-    let mut last = seen.status.members.iter();
-    let last = last.find(|last| last.name == name);
+fn is_entry_of(observed: &Observed, number: i64, member: &ObservedMember, entry: &Member) -> bool {
+    let name = observed.names.member(number);
+    let last = observed
+        .status
+        .members
+        .iter()
+        .find(|last| last.name == name);
     match last.and_then(|last| last.member_id.as_ref()) {
         Some(id) => *id == hex(entry.id),
         None => {
@@ -503,27 +530,27 @@ fn is_entry_of(seen: &Observed, number: i64, member: &MemberSeen, entry: &Member
 }
 
 /// Recovers the cluster ID from PVCs and members after the status was lost. All of them must agree.
-fn recover_cluster_id(seen: &Observed) -> Option<String> {
-    let noted = seen
+fn recover_cluster_id(observed: &Observed) -> Option<String> {
+    let ids = observed
         .members
         .values()
-        .filter_map(|seen| seen.volume.as_ref()?.cluster_id.clone());
-    let retired = seen
+        .filter_map(|member| member.volume.as_ref()?.cluster_id.clone());
+    let retired = observed
         .retired
         .values()
         .filter_map(|volume| volume.cluster_id.clone());
-    let mut noted: Vec<String> = noted.chain(retired).collect();
-    let answered = seen
+    let mut ids: Vec<String> = ids.chain(retired).collect();
+    let responses = observed
         .members
         .iter()
-        .filter(|(number, _)| !seen.backups.is_staged(**number))
-        .filter_map(|(_, seen)| seen.answer.as_ref()?.as_ref().ok());
+        .filter(|(number, _)| !observed.backups.is_staged(**number))
+        .filter_map(|(_, member)| member.response.as_ref()?.as_ref().ok());
     // The cluster ID of a first member is not durable until it has elected itself leader.
-    let answered = answered.filter(|answer| answer.leader != 0 && answer.cluster_id != 0);
-    noted.extend(answered.map(|answer| hex(answer.cluster_id)));
-    noted.sort();
-    noted.dedup();
-    match noted.as_slice() {
+    let responses = responses.filter(|response| response.leader != 0 && response.cluster_id != 0);
+    ids.extend(responses.map(|response| hex(response.cluster_id)));
+    ids.sort();
+    ids.dedup();
+    match ids.as_slice() {
         [one] => Some(one.clone()),
         _ => None,
     }

@@ -10,13 +10,14 @@ use jiff::SignedDuration;
 
 use crate::{
     desired::MAX_LEARNERS,
-    observe::{MemberSeen, PodSeen},
+    observed::{member::ObservedMember, pod::ObservedPod},
+    time::saturating_add,
 };
 
 use super::{
     Facts, Step, Verdict,
-    begin::{create_objects, join_record, refuse_replaced_volume},
-    operation::{backoff_end, is_backoff_over, new_operation, run_operation, saturating_add},
+    create::{create_objects, join_record, refuse_replaced_volume},
+    operation::{backoff_end, is_backoff_over, new_operation, run_operation},
 };
 
 /// How long the first of two joining members waits for the second one's pod. A joining member must know all others, so
@@ -40,39 +41,45 @@ pub(super) fn join_members(facts: &Facts<'_>, operation: &Operation) -> Option<V
 }
 
 fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Verdict> {
-    let member = facts.seen.names.member(number);
-    let replaces = operation.r#type == OperationType::Replace;
-    let reason = if replaces { "Replacing" } else { "Growing" };
+    let member = facts.observed.names.member(number);
+    let is_replacement = operation.r#type == OperationType::Replace;
+    let reason = if is_replacement {
+        "Replacing"
+    } else {
+        "Growing"
+    };
     let working = |step, message: &str| {
-        Some(Verdict::working(
-            step,
-            reason,
-            format!("{member}: {message}"),
-        ))
+        let message = format!("{member}: {message}");
+        Some(Verdict::working(step, reason, message))
     };
     // The member that it replaces may be unhealthy.
-    let others_ok = if replaces {
-        facts.others_healthy(operation.member) && facts.may_add()
+    let are_others_healthy = if is_replacement {
+        facts.others_healthy(operation.member) && facts.can_add_member()
     } else {
-        facts.may_join()
+        facts.can_join()
     };
-    if facts.seen.list.is_none() {
+
+    if facts.observed.member_list.is_none() {
         return working(Step::Wait, "waiting for a quorum of healthy members");
     }
     if let Some(step) = create_objects(facts, number) {
         return working(step, "creating the member's objects");
     }
-    let seen = facts.seen.members.get(&number)?;
+    let observed_member = facts.observed.members.get(&number)?;
     // A member is added to etcd only when its pod runs: one that never starts would still count in the member list.
-    let Some(pod) = running_pod(seen) else {
+    let Some(pod) = running_pod(observed_member) else {
         return working(Step::Wait, "waiting for its pod");
     };
-    let partner = operation.joining_members().find(|other| *other != number);
-    let partner = partner.filter(|partner| !facts.is_voter(*partner));
+
+    let partner = operation
+        .joining_members()
+        .find(|other| *other != number)
+        .filter(|partner| !facts.is_voter(*partner));
     let Some(listed) = facts.list_entry(number) else {
-        let alone = partner.is_some_and(|partner| is_partner_awaited(facts, operation, partner));
-        let free = facts.learners.len() < MAX_LEARNERS && others_ok;
-        return match (alone, free) {
+        let awaits_partner =
+            partner.is_some_and(|partner| is_partner_awaited(facts, operation, partner));
+        let can_add = facts.learners.len() < MAX_LEARNERS && are_others_healthy;
+        return match (awaits_partner, can_add) {
             (true, _) => working(
                 Step::Wait,
                 "waiting for the pod of the member that joins with it",
@@ -81,25 +88,18 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
             (false, false) => working(Step::Wait, "waiting until every member is healthy"),
         };
     };
-    let settled = seen
+
+    let is_established = observed_member
         .bootstrap_record()
         .is_some_and(|record| record.action == Action::Run);
     if !listed.name.is_empty() {
-        if !listed.learner && settled {
+        if !listed.learner && is_established {
             return None;
         }
-        if !(settled && facts.is_healthy(number) && others_ok) {
+        if !(is_established && facts.is_healthy(number) && are_others_healthy) {
             return working(Step::Wait, "waiting until it is healthy");
         }
-        let ready = |number: i64| facts.has_started(number) && facts.is_caught_up(number);
-        if !ready(number) {
-            return working(Step::Wait, "waiting until it has caught up with the leader");
-        }
-        if partner.is_some_and(|partner| !ready(partner)) {
-            return working(Step::Wait, "waiting for the member that joins with it");
-        }
-        if !replaces && partner.is_none() && facts.join_batch_size() > 1 {
-            let message = "waiting until another member can join, since two are promoted together";
+        if let Some(message) = promotion_obstacle(facts, number, partner, is_replacement) {
             return working(Step::Wait, message);
         }
         let step = Step::Promote {
@@ -108,22 +108,26 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
         };
         return working(step, "promoting it to a voter");
     }
-    let volume = seen.volume.as_ref()?;
-    if let Some(refused) = refuse_replaced_volume(&member, seen, &volume.target.uid) {
+
+    let volume = observed_member.volume.as_ref()?;
+    if let Some(refused) =
+        refuse_replaced_volume(&member, observed_member, &volume.preconditions.uid)
+    {
         return Some(refused);
     }
-    let join = join_record(facts, number, &pod.target.uid);
-    if seen
+    let join = join_record(facts, number, &pod.preconditions.uid);
+    if observed_member
         .bootstrap_record()
-        .is_some_and(|said| said.record_id == join.record_id)
+        .is_some_and(|record| record.record_id == join.record_id)
     {
         return working(Step::Wait, "joining the cluster");
     }
-    let comes_too = partner.is_some_and(|partner| {
-        let seen = facts.seen.members.get(&partner);
-        facts.list_entry(partner).is_none() && seen.and_then(running_pod).is_some()
+
+    let is_partner_next = partner.is_some_and(|partner| {
+        let member = facts.observed.members.get(&partner);
+        facts.list_entry(partner).is_none() && member.and_then(running_pod).is_some()
     });
-    if comes_too {
+    if is_partner_next {
         return working(
             Step::Wait,
             "waiting until the member that joins with it is added",
@@ -132,23 +136,47 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
     let step = Step::WriteRecord {
         member: number,
         record: join,
-        volume_uid: Some(volume.target.uid.clone()),
-        replaces: seen.record.as_ref().map(|record| record.target.clone()),
+        volume_uid: Some(volume.preconditions.uid.clone()),
+        replaces: observed_member
+            .record
+            .as_ref()
+            .map(|record| record.preconditions.clone()),
     };
     working(step, "allowing its pod to join the cluster")
 }
 
+/// What a healthy learner waits for before it is promoted.
+fn promotion_obstacle(
+    facts: &Facts<'_>,
+    number: i64,
+    partner: Option<i64>,
+    is_replacement: bool,
+) -> Option<&'static str> {
+    let is_ready = |number: i64| facts.has_started(number) && facts.is_caught_up(number);
+    if !is_ready(number) {
+        Some("waiting until it has caught up with the leader")
+    } else if partner.is_some_and(|partner| !is_ready(partner)) {
+        Some("waiting for the member that joins with it")
+    } else if !is_replacement && partner.is_none() && facts.join_batch_size() > 1 {
+        Some("waiting until another member can join, since two are promoted together")
+    } else {
+        None
+    }
+}
+
 /// A member's pod, if it runs and is not terminating.
-pub(super) fn running_pod(seen: &MemberSeen) -> Option<&PodSeen> {
-    let pod = seen.pod.as_ref();
-    pod.filter(|pod| !pod.deleting && pod.running)
+pub(super) fn running_pod(member: &ObservedMember) -> Option<&ObservedPod> {
+    member
+        .pod
+        .as_ref()
+        .filter(|pod| !pod.deleting && pod.running)
 }
 
 /// Whether the operation still waits for the partner's pod.
 fn is_partner_awaited(facts: &Facts<'_>, operation: &Operation, partner: i64) -> bool {
-    let seen = facts.seen.members.get(&partner);
+    let member = facts.observed.members.get(&partner);
     let until = saturating_add(operation.started_at.0, PARTNER_TIMEOUT.unsigned_abs());
-    seen.and_then(running_pod).is_none() && facts.seen.now < until
+    member.and_then(running_pod).is_none() && facts.observed.now < until
 }
 
 /// Begins to add a missing member while the replacement of another one has to wait.
@@ -156,25 +184,25 @@ pub(super) fn add_missing_member(
     facts: &Facts<'_>,
     status: &mut EtcdClusterStatus,
 ) -> Option<Verdict> {
-    let free = facts.may_join()
+    let can_add = facts.can_join()
         && facts.unknown_members().next().is_none()
         && is_backoff_over(facts, status);
-    free.then(|| scale_out(facts, status)).flatten()
+    can_add.then(|| scale_out(facts, status)).flatten()
 }
 
 /// Begins to add members if there are fewer than `spec.replicas` and the cluster is healthy enough.
 pub(super) fn scale_out(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
-    let seen = facts.seen;
-    if seen.list.is_none() || facts.missing_voters() == 0 {
+    let observed = facts.observed;
+    if observed.member_list.is_none() || facts.missing_voters() == 0 {
         return None;
     }
-    if !facts.may_join() || !facts.learners.is_empty() {
+    if !facts.can_join() || !facts.learners.is_empty() {
         let message = "scale-out waits until every member is healthy";
         return Some(Verdict::working(Step::Wait, "Growing", message));
     }
     if let Some(abandoned) = &status.abandoned {
         let until = backoff_end(abandoned);
-        if seen.now < until {
+        if observed.now < until {
             let message = format!(
                 "{} learners in a row were not promoted to voters in time; the next attempt is after {until}",
                 abandoned.count
@@ -184,6 +212,11 @@ pub(super) fn scale_out(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Op
     }
     let member = status.next_member;
     let partner = (facts.join_batch_size() > 1).then(|| member.saturating_add(1));
-    status.operation = Some(new_operation(seen, OperationType::Grow, member, partner));
+    status.operation = Some(new_operation(
+        observed,
+        OperationType::Grow,
+        member,
+        partner,
+    ));
     run_operation(facts, status)
 }

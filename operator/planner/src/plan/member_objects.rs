@@ -3,10 +3,10 @@
 use contract::Action;
 use crds::EtcdClusterStatus;
 
-use crate::observe::MemberSeen;
+use crate::observed::member::ObservedMember;
 
 use super::{
-    Facts, Step, Verdict, alarms::quota_too_small, begin::record, deferred,
+    Facts, Step, Verdict, alarms::quota_too_small, create::new_record, deferred,
     leave::dispensable_member, stopped::is_fenced,
 };
 
@@ -22,16 +22,16 @@ pub(super) fn maintain_member_objects(
 fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Step> {
     let leaving = dispensable_member(facts, status);
     let mut staying = facts
-        .seen
+        .observed
         .members
         .iter()
         .filter(|(number, _)| Some(**number) != leaving && !facts.is_removed(**number));
     staying
-        .find_map(|(number, seen)| {
-            record_cluster_id(facts, *number, seen)
-                .or_else(|| set_record_to_run(facts, *number, seen))
-                .or_else(|| announce_record(*number, seen))
-                .or_else(|| add_to_service(facts, *number, seen))
+        .find_map(|(number, member)| {
+            record_cluster_id(facts, *number, member)
+                .or_else(|| set_record_to_run(facts, *number, member))
+                .or_else(|| announce_record(*number, member))
+                .or_else(|| add_to_service(facts, *number, member))
                 .or_else(|| reset_peer_url(facts, *number))
         })
         .or_else(|| deferred::first_not_deferred(facts, missing_sets(facts, leaving)))
@@ -40,115 +40,128 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Step> {
 /// Steps that recreate missing StatefulSets. A leaving member must run as long as it is a voter, because its removal
 /// needs a quorum, which may need its vote.
 pub(super) fn missing_sets(facts: &Facts<'_>, leaving: Option<i64>) -> impl Iterator<Item = Step> {
-    let members = facts.seen.members.iter();
+    let members = facts.observed.members.iter();
     let staying = members.filter(move |(number, _)| {
         !facts.is_removed(**number) && (Some(**number) != leaving || facts.was_voter(**number))
     });
-    staying.filter_map(|(number, seen)| recreate_set(facts, *number, seen))
+    staying.filter_map(|(number, member)| recreate_set(facts, *number, member))
 }
 
 /// Annotates the PVC with the cluster ID before the member's record says `run`. Even after the status is lost, what
 /// remains must prevent a second bootstrap.
-fn record_cluster_id(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> Option<Step> {
-    let latched = facts.seen.status.cluster_id.as_ref()?;
-    let volume = seen.volume.as_ref().filter(|volume| !volume.deleting)?;
+fn record_cluster_id(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Step> {
+    let stored = facts.observed.status.cluster_id.as_ref()?;
+    let volume = member.volume.as_ref().filter(|volume| !volume.deleting)?;
     // A cluster that adopts the PVCs has no other way to know whether the peer URLs use TLS.
-    let missing = volume.cluster_id.is_none() || volume.cover != Some(facts.seen.names.tls_mode());
+    let missing =
+        volume.cluster_id.is_none() || volume.tls_mode != Some(facts.observed.names.tls_mode());
     (missing && facts.has_started(number)).then(|| Step::NoteCluster {
         member: number,
-        cluster_id: latched.clone(),
-        volume: volume.target.clone(),
+        cluster_id: stored.clone(),
+        volume: volume.preconditions.clone(),
     })
 }
 
 /// Sets the record of a member that has started to `run`. From then on it refuses to start without its data.
-fn set_record_to_run(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> Option<Step> {
+fn set_record_to_run(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Step> {
     let run = || {
         Some(Step::WriteRecord {
             member: number,
-            record: record(facts, number, Action::Run, None),
+            record: new_record(facts, number, Action::Run, None),
             volume_uid: None,
-            replaces: seen.record.as_ref().map(|record| record.target.clone()),
+            replaces: member
+                .record
+                .as_ref()
+                .map(|record| record.preconditions.clone()),
         })
     };
-    match seen.bootstrap_record() {
+    match member.bootstrap_record() {
         Some(record) if record.action == Action::Run => None,
         // While the record says `force-new`, the discarded members are not started.
         Some(record) if record.action == Action::ForceNew && has_removed_members(facts) => None,
         // It has started in a cluster whose ID is in the status, so an empty volume would mean lost data.
-        Some(_) if facts.has_started(number) && facts.seen.status.cluster_id.is_some() => run(),
+        Some(_) if facts.has_started(number) && facts.observed.status.cluster_id.is_some() => run(),
         Some(_) => None,
         // The record was deleted, so the member's history is unknown. With `run`, a member with data starts, and one
         // with an empty volume stops and is reported.
-        None if seen.set.is_some() || has_cluster_id(seen) => run(),
+        None if member.set.is_some() || has_cluster_id(member) => run(),
         None => None,
     }
 }
 
 /// Whether any object of a removed member is left.
 fn has_removed_members(facts: &Facts<'_>) -> bool {
-    let mut members = facts.seen.members.keys();
-    members.any(|number| facts.is_removed(*number))
+    facts
+        .observed
+        .members
+        .keys()
+        .any(|number| facts.is_removed(*number))
 }
 
 /// Whether a member's PVC is annotated with a cluster ID.
-fn has_cluster_id(seen: &MemberSeen) -> bool {
-    let volume = seen.volume.as_ref();
-    volume.is_some_and(|volume| volume.cluster_id.is_some())
+fn has_cluster_id(member: &ObservedMember) -> bool {
+    member
+        .volume
+        .as_ref()
+        .is_some_and(|volume| volume.cluster_id.is_some())
 }
 
-fn announce_record(number: i64, seen: &MemberSeen) -> Option<Step> {
-    let record = seen.bootstrap_record()?;
-    let pod = seen.pod.as_ref().filter(|pod| !pod.deleting)?;
-    let theirs = record
+fn announce_record(number: i64, member: &ObservedMember) -> Option<Step> {
+    let record = member.bootstrap_record()?;
+    let pod = member.pod.as_ref().filter(|pod| !pod.deleting)?;
+    let is_for_pod = record
         .member_pod_uid
         .as_ref()
-        .is_none_or(|uid| *uid == pod.target.uid);
+        .is_none_or(|uid| *uid == pod.preconditions.uid);
     let is_announced = pod.record.as_ref() == Some(&record.record_id);
-    (theirs && !is_announced && record.action != Action::Hold).then(|| Step::Announce {
+    (is_for_pod && !is_announced && record.action != Action::Hold).then(|| Step::Announce {
         member: number,
         record: record.record_id.clone(),
-        pod: pod.target.uid.clone(),
+        pod: pod.preconditions.uid.clone(),
     })
 }
 
 /// Adds a voter whose record says `run` to the client Service. The template is labelled first, so that a recreated pod
 /// serves even while no operator runs.
-fn add_to_service(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> Option<Step> {
-    facts.seen.status.cluster_id.as_ref()?;
-    let votes = facts
+fn add_to_service(
+    facts: &Facts<'_>,
+    number: i64,
+    observed_member: &ObservedMember,
+) -> Option<Step> {
+    facts.observed.status.cluster_id.as_ref()?;
+    let is_voter = facts
         .list_entry(number)
         .is_some_and(|member| !member.learner);
     if is_fenced(facts, number) {
         return None;
     }
-    let settled = seen
+    let is_established = observed_member
         .bootstrap_record()
         .is_some_and(|record| record.action == Action::Run);
-    let set = seen
+    let set = observed_member
         .set
         .as_ref()
-        .filter(|set| votes && settled && !set.deleting)?;
+        .filter(|set| is_voter && is_established && !set.deleting)?;
     if !set.serving {
         return Some(Step::ServeSet {
             member: number,
-            set: set.target.clone(),
+            set: set.preconditions.clone(),
         });
     }
-    let pod = seen
+    let pod = observed_member
         .pod
         .as_ref()
         .filter(|pod| !pod.deleting && !pod.serving)?;
     Some(Step::ServePod {
         member: number,
-        pod: pod.target.uid.clone(),
+        pod: pod.preconditions.uid.clone(),
     })
 }
 
 /// Resets a peer URL that a user changed in etcd to the pod's DNS name. An IP address is valid for one pod only.
 fn reset_peer_url(facts: &Facts<'_>, member: i64) -> Option<Step> {
     let listed = facts.list_entry(member)?;
-    let known = facts.seen.names.number_called(&listed.peer_urls);
+    let known = facts.observed.names.number_of_urls(&listed.peer_urls);
     known.is_none().then_some(Step::MoveMember {
         member,
         id: listed.id,
@@ -156,18 +169,20 @@ fn reset_peer_url(facts: &Facts<'_>, member: i64) -> Option<Step> {
 }
 
 /// Recreates a member's deleted StatefulSet on its existing PVC.
-fn recreate_set(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> Option<Step> {
-    let volume = seen.volume.as_ref();
-    let volume = volume.is_some_and(|volume| !volume.deleting && !volume.lacks_wal());
-    let runs = seen
+fn recreate_set(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Step> {
+    let volume = member
+        .volume
+        .as_ref()
+        .is_some_and(|volume| !volume.deleting && !volume.lacks_wal());
+    let runs = member
         .bootstrap_record()
         .is_some_and(|record| record.action == Action::Run);
-    let missing = seen.set.is_none() && volume && runs && facts.has_certificates(number);
+    let missing = member.set.is_none() && volume && runs && facts.has_certificates(number);
     // Without the member list, it may be a member that a quorum recovery discarded.
-    if facts.seen.list.is_none() && facts.forced_members().next().is_some() {
+    if facts.observed.member_list.is_none() && facts.forced_members().next().is_some() {
         return None;
     }
     // With too small a quota it would block all writes. Without a quorum there are no writes anyway.
-    let refused = facts.seen.list.is_some() && quota_too_small(facts).is_some();
+    let refused = facts.observed.member_list.is_some() && quota_too_small(facts).is_some();
     (missing && !refused).then_some(Step::CreateSet(number))
 }

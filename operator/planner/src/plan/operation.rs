@@ -14,17 +14,13 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::{
-    backoff,
-    observe::{MemberSeen, Observed},
+    observed::{Observed, member::ObservedMember},
+    time::{backoff, saturating_add},
 };
 
 use super::{
-    Facts, Verdict,
-    begin::bootstrap,
-    defrag,
-    grow::join_members,
-    leave::{remove_member, scale_in_candidate},
-    repair, roll,
+    Facts, Verdict, bootstrap::bootstrap, defrag, grow::join_members, leave::remove_member, repair,
+    roll, scale_in::scale_in_candidate,
 };
 
 /// After this time an operation is overdue. It continues, and a condition reports it.
@@ -36,7 +32,7 @@ const MAX_ABANDONED_BACKOFF: Duration = Duration::from_secs(3600);
 
 /// Sets `status.operation` to the operation that is in progress, if any.
 pub(super) fn select_operation(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
-    let seen = facts.seen;
+    let observed = facts.observed;
     let current = status.operation.take();
     if let Some(late) = current
         .as_ref()
@@ -45,11 +41,12 @@ pub(super) fn select_operation(facts: &Facts<'_>, status: &mut EtcdClusterStatus
         let before = status.abandoned.as_ref().map_or(0, |before| before.count);
         status.abandoned = Some(Abandoned {
             count: before.saturating_add(1),
-            last: Time(seen.now),
+            last: Time(observed.now),
         });
-        status.operation = Some(new_operation(seen, OperationType::Abandon, late, None));
+        status.operation = Some(new_operation(observed, OperationType::Abandon, late, None));
         return;
     }
+
     let joined = current.as_ref().is_some_and(|current| {
         let mut joining = current.joining_members().peekable();
         joining.peek().is_some() && joining.all(|number| facts.is_voter(number))
@@ -57,27 +54,30 @@ pub(super) fn select_operation(facts: &Facts<'_>, status: &mut EtcdClusterStatus
     if joined {
         status.abandoned = None;
     }
-    let current = current.filter(|current| is_needed(facts, status, current));
-    let current = current.filter(|current| !repair::is_preempted(facts, status, current));
+
+    let current = current
+        .filter(|current| is_needed(facts, status, current))
+        .filter(|current| !repair::is_preempted(facts, status, current));
     status.operation = current.or_else(|| {
         let begun = next_operation(facts, status)?;
         repair::record_replacement(facts, status, &begun);
         Some(begun)
     });
+
     if let Some(operation) = &mut status.operation
         && operation.r#type != OperationType::Bootstrap
-        && seen.list.is_some()
+        && observed.member_list.is_some()
     {
         let since = operation.learner_since.take();
         let behind = lagging_learner(facts, operation).is_some();
-        operation.learner_since = behind.then(|| since.unwrap_or(Time(seen.now)));
+        operation.learner_since = behind.then(|| since.unwrap_or(Time(observed.now)));
     }
 }
 
 /// The joining members of an operation, except fenced ones. A user stopped those on purpose, to inspect their volumes.
 fn awaited_members(facts: &Facts<'_>, operation: &Operation) -> impl Iterator<Item = i64> {
     let joining = operation.joining_members();
-    joining.filter(|number| !facts.seen.fenced.contains(number))
+    joining.filter(|number| !facts.observed.fenced.contains(number))
 }
 
 /// A learner of the operation that has not caught up. A learner that has caught up costs nothing while it waits for
@@ -103,9 +103,10 @@ fn is_needed(facts: &Facts<'_>, status: &EtcdClusterStatus, operation: &Operatio
     if operation.r#type == OperationType::Recover {
         return false;
     }
-    if operation.r#type == OperationType::Bootstrap || facts.seen.list.is_none() {
+    if operation.r#type == OperationType::Bootstrap || facts.observed.member_list.is_none() {
         return true;
     }
+
     let learner = facts
         .list_entry(number)
         .is_some_and(|member| member.learner);
@@ -115,14 +116,14 @@ fn is_needed(facts: &Facts<'_>, status: &EtcdClusterStatus, operation: &Operatio
         | OperationType::Roll
         | OperationType::Recover => true,
         OperationType::Grow => {
-            let coming = operation
+            let joining = operation
                 .members()
                 .filter(|number| !facts.is_voter(*number))
                 .count();
-            let alone = coming < facts.join_batch_size() && is_backoff_over(facts, status);
-            coming > 0
-                && coming <= facts.join_batch_size()
-                && !alone
+            let lacks_partner = joining < facts.join_batch_size() && is_backoff_over(facts, status);
+            joining > 0
+                && joining <= facts.join_batch_size()
+                && !lacks_partner
                 && !operation.members().any(|number| facts.is_removed(number))
         }
         OperationType::Shrink if learner => {
@@ -131,7 +132,7 @@ fn is_needed(facts: &Facts<'_>, status: &EtcdClusterStatus, operation: &Operatio
         OperationType::Shrink if facts.is_voter(number) => {
             // If this member waits for an unhealthy one to recover, the unhealthy one is removed instead.
             let best = facts.can_spare(number) || scale_in_candidate(facts) == Some(number);
-            let fenced = facts.seen.fenced.contains(&number);
+            let fenced = facts.observed.fenced.contains(&number);
             facts.has_too_many_voters() && best && !fenced
         }
         OperationType::Abandon if facts.is_voter(number) => false,
@@ -149,20 +150,20 @@ fn member_to_abandon(facts: &Facts<'_>, operation: &Operation) -> Option<i64> {
         operation.r#type,
         OperationType::Grow | OperationType::Replace
     );
-    if !joins || facts.seen.list.is_none() {
+    if !joins || facts.observed.member_list.is_none() {
         return None;
     }
-    let mut coming = awaited_members(facts, operation).filter(|number| !facts.is_voter(*number));
+    let mut joining = awaited_members(facts, operation).filter(|number| !facts.is_voter(*number));
     let is_hopeless = |number: &i64| {
-        let wasted = repair::is_node_freed_in_vain(facts, *number);
+        let wasted = repair::has_successor_timed_out(facts, *number);
         facts.has_lost_data(*number) || is_stranded(facts, *number) || wasted
     };
-    if let Some(hopeless) = coming.find(is_hopeless) {
+    if let Some(hopeless) = joining.find(is_hopeless) {
         return Some(hopeless);
     }
     let since = operation.learner_since.as_ref()?;
-    let limit = duration::of(&facts.seen.spec.repair.learner_timeout)?;
-    let overdue = saturating_add(since.0, limit) < facts.seen.now;
+    let limit = duration::parse(&facts.observed.spec.repair.learner_timeout)?;
+    let overdue = saturating_add(since.0, limit) < facts.observed.now;
     lagging_learner(facts, operation).filter(|_| overdue)
 }
 
@@ -170,22 +171,17 @@ fn member_to_abandon(facts: &Facts<'_>, operation: &Operation) -> Option<i64> {
 /// count.
 fn is_stranded(facts: &Facts<'_>, number: i64) -> bool {
     let pod = facts
-        .seen
+        .observed
         .members
         .get(&number)
-        .and_then(|seen| seen.pod.as_ref());
+        .and_then(|member| member.pod.as_ref());
     // A deleted node has no timestamp.
     let since = facts.unreachable_since(number).or_else(|| pod?.since);
-    let patience = duration::of(&facts.seen.spec.repair.unreachable_timeout);
+    let timeout = duration::parse(&facts.observed.spec.repair.unreachable_timeout);
     let due = since
-        .zip(patience)
-        .map(|(since, patience)| saturating_add(since, patience));
-    facts.unreachable_reason(number).is_some() && due.is_some_and(|due| due <= facts.seen.now)
-}
-
-/// Adds a duration to a time, saturating.
-pub(super) fn saturating_add(time: Timestamp, length: Duration) -> Timestamp {
-    time.checked_add(length).unwrap_or(Timestamp::MAX)
+        .zip(timeout)
+        .map(|(since, timeout)| saturating_add(since, timeout));
+    facts.unreachable_reason(number).is_some() && due.is_some_and(|due| due <= facts.observed.now)
 }
 
 /// When the backoff after an abandoned learner ends.
@@ -197,8 +193,10 @@ pub(super) fn backoff_end(abandoned: &Abandoned) -> Timestamp {
 
 /// Whether the backoff after an abandoned learner is over.
 pub(super) fn is_backoff_over(facts: &Facts<'_>, status: &EtcdClusterStatus) -> bool {
-    let abandoned = status.abandoned.as_ref();
-    abandoned.is_none_or(|abandoned| backoff_end(abandoned) <= facts.seen.now)
+    status
+        .abandoned
+        .as_ref()
+        .is_none_or(|abandoned| backoff_end(abandoned) <= facts.observed.now)
 }
 
 /// The pending members beyond `spec.replicas`.
@@ -209,79 +207,105 @@ fn surplus_members<'a>(facts: &Facts<'_>, pending: &'a [i64]) -> &'a [i64] {
 /// The operation that the observed state requires: one that was lost with the status, a membership change, or the
 /// bootstrap.
 fn next_operation(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Operation> {
-    let seen = facts.seen;
+    let observed = facts.observed;
     if facts.cluster_id.is_none() {
         return bootstrap_operation(facts, status);
     }
-    if seen.list.is_none() {
-        let waiting = |seen: &MemberSeen| {
-            let said = seen.bootstrap_record().map(|record| record.action);
-            said.is_some_and(|action| action != Action::Run)
+    if observed.member_list.is_none() {
+        let waiting = |member: &ObservedMember| {
+            let action = member.bootstrap_record().map(|record| record.action);
+            action.is_some_and(|action| action != Action::Run)
         };
-        let mut waiting = seen.members.iter().filter(|(_, seen)| waiting(seen));
+        let mut waiting = observed
+            .members
+            .iter()
+            .filter(|(_, member)| waiting(member));
         let (number, _) = waiting.next()?;
-        return Some(new_operation(seen, OperationType::Grow, *number, None));
+        return Some(new_operation(observed, OperationType::Grow, *number, None));
     }
-    let known = || seen.members.keys().copied();
+
+    let known = || observed.members.keys().copied();
     if let Some(number) = known().find(|number| facts.is_removed(*number)) {
-        return Some(new_operation(seen, OperationType::Replace, number, None));
+        return Some(new_operation(
+            observed,
+            OperationType::Replace,
+            number,
+            None,
+        ));
     }
     if let Some(operation) = repair::due_replacement(facts, status) {
         return Some(operation);
     }
+
     let pending = facts.pending_members();
     if let Some(surplus) = surplus_members(facts, &pending).last() {
-        return Some(new_operation(seen, OperationType::Shrink, *surplus, None));
+        return Some(new_operation(
+            observed,
+            OperationType::Shrink,
+            *surplus,
+            None,
+        ));
     }
     let member = *pending.first()?;
-    let two = facts.join_batch_size() > 1;
-    let known = pending.get(1).copied().filter(|_| two);
-    let new = || (two && is_backoff_over(facts, status)).then_some(status.next_member);
+    let needs_partner = facts.join_batch_size() > 1;
+    let known = pending.get(1).copied().filter(|_| needs_partner);
+    let new = || (needs_partner && is_backoff_over(facts, status)).then_some(status.next_member);
     let partner = known.or_else(new);
-    Some(new_operation(seen, OperationType::Grow, member, partner))
+    Some(new_operation(
+        observed,
+        OperationType::Grow,
+        member,
+        partner,
+    ))
 }
 
 fn bootstrap_operation(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Operation> {
-    let seen = facts.seen;
-    match seen.members.len() {
-        0 if seen.retired.is_empty() => {
+    let observed = facts.observed;
+    match observed.members.len() {
+        0 if observed.retired.is_empty() => {
             let number = status.next_member;
-            Some(new_operation(seen, OperationType::Bootstrap, number, None))
+            Some(new_operation(
+                observed,
+                OperationType::Bootstrap,
+                number,
+                None,
+            ))
         }
         // The first member, whose cluster ID has not been observed yet.
         1 => {
-            let (number, member) = seen.members.iter().next()?;
+            let (number, member) = observed.members.iter().next()?;
             let seed = member.bootstrap_record().map(|record| record.action);
             matches!(seed, Some(Action::Hold | Action::New))
-                .then(|| new_operation(seen, OperationType::Bootstrap, *number, None))
+                .then(|| new_operation(observed, OperationType::Bootstrap, *number, None))
         }
         _ => None,
     }
 }
 
 pub(super) fn new_operation(
-    seen: &Observed,
+    observed: &Observed,
     r#type: OperationType,
     member: i64,
     partner: Option<i64>,
 ) -> Operation {
-    let word = r#type.name().to_lowercase();
+    let prefix = r#type.name().to_lowercase();
     let second = partner.map(|partner| format!("-{partner}"));
     // Member numbers are never reused, so the ID is unique within the cluster. Only restarts repeat, so their ID
     // includes the time.
-    let again = (r#type == OperationType::Roll).then(|| format!("-{}", seen.now.as_second()));
-    let suffix = second.or(again);
+    let timestamp =
+        (r#type == OperationType::Roll).then(|| format!("-{}", observed.now.as_second()));
+    let suffix = second.or(timestamp);
     Operation {
-        id: format!("{word}-{member}{}", suffix.unwrap_or_default()),
+        id: format!("{prefix}-{member}{}", suffix.unwrap_or_default()),
         r#type,
         member,
-        member_name: Some(seen.names.member(member)),
+        member_name: Some(observed.names.member(member)),
         partner,
         step: String::new(),
-        spec_hash: seen.spec_hash.clone(),
-        started_at: Time(seen.now),
+        spec_hash: observed.spec_hash.clone(),
+        started_at: Time(observed.now),
         attempt: 1,
-        deadline: Time(saturating_add(seen.now, OVERDUE_AFTER.unsigned_abs())),
+        deadline: Time(saturating_add(observed.now, OVERDUE_AFTER.unsigned_abs())),
         learner_since: None,
     }
 }

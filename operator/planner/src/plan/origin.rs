@@ -11,11 +11,14 @@ use crds::{
 };
 use serde_json::json;
 
-use super::{ConditionReason, Facts, Step, Verdict, deferred, version::refuse_version};
 use crate::{
-    backup::{Location, Step as BackupStep, bootstrap_source},
+    archive::{Location, bootstrap_source},
+    backup::{Step as BackupStep, retry_task},
     desired::hash,
+    message::ConditionReason,
 };
+
+use super::{Facts, Step, Verdict, deferred, version::refuse_version};
 
 const HAS_BACKUP: &str = "ArchiveHasBackup";
 const UNREADABLE: &str = "ArchiveUnreadable";
@@ -30,43 +33,51 @@ pub(super) struct Source {
 
 /// Whether nothing exists of any member, except one that a restore prepares.
 fn is_new(facts: &Facts<'_>) -> bool {
-    let seen = facts.seen;
-    let mut members = seen.members.keys();
+    let observed = facts.observed;
+    let mut members = observed.members.keys();
     facts.cluster_id.is_none()
-        && seen.retired.is_empty()
-        && members.all(|number| seen.backups.is_staged(*number) || !facts.has_objects(*number))
+        && observed.retired.is_empty()
+        && members.all(|number| observed.backups.is_staged(*number) || !facts.has_objects(*number))
 }
 
 fn policy(facts: &Facts<'_>) -> ExistingBackupPolicy {
-    let bootstrap = facts.seen.spec.bootstrap.as_ref();
-    bootstrap
+    facts
+        .observed
+        .spec
+        .bootstrap
+        .as_ref()
         .and_then(|bootstrap| bootstrap.on_existing_backup)
         .unwrap_or_default()
 }
 
 /// The archive that a new cluster will write to, unless the spec already says what a backup in it is for.
 fn archive_to_check(facts: &Facts<'_>) -> Option<Location> {
-    let seen = facts.seen;
-    let own = Location::of_backup(&seen.names, seen.spec.backup.as_ref()?);
-    let is_source = bootstrap_source(&seen.spec)
-        .is_some_and(|source| Location::of_source(&seen.names, source).is_same_archive(&own));
+    let observed = facts.observed;
+    let archive = Location::of_backup(&observed.names, observed.spec.backup.as_ref()?);
+    let is_source = bootstrap_source(&observed.spec).is_some_and(|source| {
+        Location::of_source(&observed.names, source).is_same_archive(&archive)
+    });
     let is_ignored = policy(facts) == ExistingBackupPolicy::Ignore;
-    (is_new(facts) && !is_source && !is_ignored).then_some(own)
+    (is_new(facts) && !is_source && !is_ignored).then_some(archive)
 }
 
 /// The pod that lists the archive, while its answer is needed. Other settings or Secrets give another pod.
 pub(super) fn check_pod(facts: &Facts<'_>) -> Option<String> {
-    let seen = facts.seen;
+    let observed = facts.observed;
     archive_to_check(facts)?;
-    let inputs = json!([seen.spec.backup, seen.backups.secrets, seen.template.spec]);
+    let inputs = json!([
+        observed.spec.backup,
+        observed.backups.secrets,
+        observed.template.spec_hash
+    ]);
     let purpose = format!("check-{}", &hash(&inputs)[..6]);
-    Some(seen.names.backup_pod(&purpose))
+    Some(observed.names.backup_pod(&purpose))
 }
 
 /// Whether the archive has a backup, or why it cannot be listed; `None` until the pod has answered.
 fn has_backup(facts: &Facts<'_>) -> Option<Result<bool, String>> {
-    let task = facts.seen.backups.tasks.get(&check_pod(facts)?)?;
-    Some(match task.outcome(facts.seen.now)? {
+    let task = facts.observed.backups.tasks.get(&check_pod(facts)?)?;
+    Some(match task.outcome(facts.observed.now)? {
         Ok(_) => Ok(true),
         Err(error) if error.contains(NO_ARCHIVE) => Ok(false),
         Err(error) => Err(error),
@@ -75,27 +86,35 @@ fn has_backup(facts: &Facts<'_>) -> Option<Result<bool, String>> {
 
 /// Whether the restore of this source has begun.
 fn has_begun(facts: &Facts<'_>, source: &Source) -> bool {
-    let staged = facts.seen.backups.staged.as_ref();
-    staged.is_some_and(|staged| staged.progress.request == source.attempt)
+    facts
+        .observed
+        .backups
+        .staged
+        .as_ref()
+        .is_some_and(|staged| staged.progress.request == source.attempt)
 }
 
 /// The backup that a new cluster has yet to get its data from.
 pub(super) fn bootstrap_from(facts: &Facts<'_>) -> Option<Source> {
-    let seen = facts.seen;
+    let observed = facts.observed;
     if !is_new(facts) {
         return None;
     }
-    let resources = seen.spec.backup.as_ref().map(|backup| &backup.resources);
+    let resources = observed
+        .spec
+        .backup
+        .as_ref()
+        .map(|backup| &backup.resources);
     let mut attempt = hash(&json!([
-        seen.spec.bootstrap,
-        seen.spec.storage,
-        seen.template.spec,
+        observed.spec.bootstrap,
+        observed.spec.storage,
+        observed.template.spec_hash,
         resources
     ]));
 
     if let Some(from) = archive_to_check(facts) {
         // A restore that has begun stands for the answer about this archive, so the pod may be lost.
-        attempt = hash(&json!([attempt, seen.spec.backup]));
+        attempt = hash(&json!([attempt, observed.spec.backup]));
         let own = Source {
             from,
             to: Moment::default(),
@@ -107,8 +126,8 @@ pub(super) fn bootstrap_from(facts: &Facts<'_>) -> Option<Source> {
         }
     }
 
-    bootstrap_source(&seen.spec).map(|source| Source {
-        from: Location::of_source(&seen.names, source),
+    bootstrap_source(&observed.spec).map(|source| Source {
+        from: Location::of_source(&observed.names, source),
         to: source.to.clone(),
         attempt,
     })
@@ -116,29 +135,32 @@ pub(super) fn bootstrap_from(facts: &Facts<'_>) -> Option<Source> {
 
 /// Keeps a new cluster from starting until its archive is known to be empty, or is restored.
 pub(super) fn check_own_archive(facts: &Facts<'_>) -> Option<Verdict> {
-    let seen = facts.seen;
-    let (archive, pod) = (archive_to_check(facts)?, check_pod(facts)?);
+    let observed = facts.observed;
+    let archive = archive_to_check(facts)?;
+    let pod = check_pod(facts)?;
     let is_restoring = bootstrap_from(facts).is_some_and(|source| has_begun(facts, &source));
-    if is_restoring || seen.spec.hibernated {
+    if is_restoring || observed.spec.hibernated {
         return None;
     }
     if let Some(refusal) = refuse_version(facts) {
         return Some(refusal);
     }
 
-    let task = seen.backups.tasks.get(&pod);
+    let task = observed.backups.tasks.get(&pod);
     let due = match task {
-        Some(task) => task.outcome(seen.now).and(task.retry(&pod, seen.now)),
+        Some(task) => task
+            .outcome(observed.now)
+            .and(retry_task(task, &pod, observed.now)),
         None => Some(BackupStep::CheckArchive(pod)),
     };
     let due = due.map(Step::from);
     let refused = due.as_ref().and_then(|step| {
-        let failed = seen.deferred.get(step.name())?;
+        let failed = observed.deferred.get(step.name())?;
         failed.refused.map(|_| &failed.message)
     });
     let step = deferred::first_not_deferred(facts, due.into_iter());
 
-    let missing = seen.backups.missing_secret.as_ref();
+    let missing = observed.backups.missing_secret.as_ref();
     let stalled = match has_backup(facts) {
         Some(Ok(false)) => return None,
         Some(Ok(true)) if policy(facts) == ExistingBackupPolicy::Restore => return None,
@@ -148,8 +170,8 @@ pub(super) fn check_own_archive(facts: &Facts<'_>) -> Option<Verdict> {
             .map(|error| report_unreadable(&archive, error))
             .or_else(|| last_refusal(facts)),
     };
-    let trouble = task.and_then(|task| task.pod.trouble.as_ref());
-    let detail = missing.or(trouble).map(|detail| format!(": {detail}"));
+    let problem = task.and_then(|task| task.pod.problem.as_ref());
+    let detail = missing.or(problem).map(|detail| format!(": {detail}"));
     let message = format!(
         "checking whether the archive ({archive}) has a backup{}",
         detail.unwrap_or_default()
@@ -180,9 +202,9 @@ fn report_unreadable(archive: &Location, error: &str) -> ConditionReason {
 
 /// The refusal after the last check. It stays while the check is repeated, or no alert for a stalled cluster would fire.
 fn last_refusal(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let stalled = facts.seen.status.condition(STALLED)?;
+    let stalled = facts.observed.status.condition(STALLED)?;
     let mut reasons = [HAS_BACKUP, UNREADABLE].into_iter();
     let reason = reasons.find(|reason| *reason == stalled.reason)?;
-    (stalled.observed_generation == facts.seen.generation)
+    (stalled.observed_generation == facts.observed.generation)
         .then(|| ConditionReason::new(reason, &stalled.message))
 }

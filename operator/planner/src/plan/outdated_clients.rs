@@ -8,7 +8,9 @@ use std::{collections::BTreeSet, time::Duration};
 use crds::status::OutdatedClients;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::{Facts, operation::saturating_add};
+use crate::time::saturating_add;
+
+use super::Facts;
 
 /// Maximum number of clients that the status names.
 const MAX_NAMED: usize = 20;
@@ -17,32 +19,38 @@ const UPDATE_EVERY: Duration = Duration::from_secs(20);
 
 /// `status.tls.clientCA.outdatedClients`; `None` unless a client CA is being replaced.
 pub(super) fn status(facts: &Facts<'_>) -> Option<OutdatedClients> {
-    let seen = facts.seen;
-    let outgoing = seen.pki.outgoing_client_cas();
+    let observed = facts.observed;
+    let outgoing = observed.pki.outgoing_client_cas();
     if outgoing.is_empty() {
         return None;
     }
 
     // The operator renews the archiver's certificate itself.
-    let archiver = seen.backups.archiver_pod.as_ref();
-    let archiver = archiver.and_then(|pod| pod.ip.as_ref());
-    let connected = seen.pki.connected.values().flatten().flatten();
+    let archiver = observed
+        .backups
+        .archiver_pod
+        .as_ref()
+        .and_then(|pod| pod.ip.as_ref());
+    let connected = observed.pki.connected.values().flatten().flatten();
     let names: BTreeSet<String> = connected
         .filter(|client| outgoing.contains(&client.ca) && Some(&client.address) != archiver)
         .map(|client| format!("{} at {}", client.name, client.address))
         .collect();
-    let unchecked = seen.pki.connected.iter();
-    let unchecked = unchecked.filter(|(_, clients)| clients.is_none());
+    let unchecked = observed
+        .pki
+        .connected
+        .iter()
+        .filter(|(_, clients)| clients.is_none());
     let now = OutdatedClients {
         count: i64::try_from(names.len()).unwrap_or(i64::MAX),
         names: names.into_iter().take(MAX_NAMED).collect(),
         unchecked_members: unchecked
-            .map(|(number, _)| seen.names.member(*number))
+            .map(|(number, _)| observed.names.member(*number))
             .collect(),
-        updated_at: Time(seen.now),
+        updated_at: Time(observed.now),
     };
 
-    let ca = seen
+    let ca = observed
         .status
         .tls
         .as_ref()
@@ -51,7 +59,7 @@ pub(super) fn status(facts: &Facts<'_>) -> Option<OutdatedClients> {
     let kept = before.filter(|before| {
         let is_same = (before.count, &before.names, &before.unchecked_members)
             == (now.count, &now.names, &now.unchecked_members);
-        is_same || seen.now < saturating_add(before.updated_at.0, UPDATE_EVERY)
+        is_same || observed.now < saturating_add(before.updated_at.0, UPDATE_EVERY)
     });
     kept.or(Some(now))
 }

@@ -28,18 +28,15 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
 use crate::{
+    message::ConditionReason,
     names::RECOVER,
-    observe::{MemberSeen, PodSeen},
+    observed::{member::ObservedMember, pod::ObservedPod},
+    time::saturating_add,
 };
 
 use super::{
-    ConditionReason, Facts, Step, Verdict,
-    begin::record,
-    leave::remove_from_service,
-    operation::{new_operation, saturating_add},
-    quorum,
-    repair::data_loss,
-    stopped::scale_set,
+    Facts, Step, Verdict, create::new_record, leave::remove_from_service, operation::new_operation,
+    quorum, repair::data_loss, stopped::scale_set,
 };
 
 /// The annotation's format, for messages.
@@ -74,17 +71,17 @@ struct Recovery {
 
 /// Stores in the status the last log entry seen before a quorum was lost, and the annotation value to ignore.
 pub(super) fn record_recovery_state(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
-    let seen = facts.seen;
+    let observed = facts.observed;
     let mut state = status.recovery.take().unwrap_or_default();
-    let asked = seen.annotations.get(RECOVER);
-    if asked.is_none() {
+    let request = observed.annotations.get(RECOVER);
+    if request.is_none() {
         state.request = None;
     }
-    if seen.list.is_some() {
-        state.request = asked.map(|text| hash_recovery_request(text));
+    if observed.member_list.is_some() {
+        state.request = request.map(|text| hash_recovery_request(text));
         state.last_seen = None;
-    } else if state.last_seen.is_none() && !seen.spec.hibernated {
-        state.last_seen.clone_from(&seen.last_seen);
+    } else if state.last_seen.is_none() && !observed.spec.hibernated {
+        state.last_seen.clone_from(&observed.last_seen);
     }
     status.recovery = Some(state).filter(|state| *state != RecoveryStatus::default());
 }
@@ -96,68 +93,72 @@ pub fn hash_recovery_request(text: &str) -> String {
 
 /// The requested recovery or the reason for refusing it, while there is no quorum.
 fn requested_recovery(facts: &Facts<'_>) -> Option<Result<Recovery, String>> {
-    let seen = facts.seen;
-    let lost = seen.list.is_none() && facts.cluster_id.is_some() && !seen.spec.hibernated;
+    let observed = facts.observed;
+    let lost =
+        observed.member_list.is_none() && facts.cluster_id.is_some() && !observed.spec.hibernated;
     lost.then(|| current_recovery(facts)).flatten()
 }
 
 /// Lets one member continue alone, if there is no quorum and the annotation requests it.
 pub(super) fn recover_quorum(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
-    let seen = facts.seen;
+    let observed = facts.observed;
     let recovery = match requested_recovery(facts) {
         Some(Ok(recovery)) => recovery,
         // Discarded members must not be started again by later rules.
         Some(Err(_)) if facts.forced_members().next().is_some() => return refuse_recovery(facts),
         // Continue as if there were no request.
         _ => {
-            let over = |known: &mut Operation| known.r#type == OperationType::Recover;
-            status.operation.take_if(over);
+            let is_recovery = |current: &mut Operation| current.r#type == OperationType::Recover;
+            status.operation.take_if(is_recovery);
             return None;
         }
     };
-    let known = status.operation.as_ref();
-    let known = known.filter(|known| known.r#type == OperationType::Recover);
-    if known.is_none_or(|known| known.member != recovery.from) {
+
+    let current = status
+        .operation
+        .as_ref()
+        .filter(|current| current.r#type == OperationType::Recover);
+    if current.is_none_or(|current| current.member != recovery.from) {
         // The names of discarded members are never reused, even if none of their objects is left.
         status.next_member = status.next_member.max(recovery.highest + 1);
-        let mut operation = new_operation(seen, OperationType::Recover, recovery.from, None);
+        let mut operation = new_operation(observed, OperationType::Recover, recovery.from, None);
         operation.id = format!("{}-{}", operation.id, status.next_member);
         status.operation = Some(operation);
-        let silent = LogEntry {
-            member: seen.names.member(recovery.from),
+        let unknown_entry = LogEntry {
+            member: observed.names.member(recovery.from),
             term: 0,
             index: 0,
-            seen_at: Time(seen.now),
+            seen_at: Time(observed.now),
         };
         let state = status.recovery.get_or_insert_default();
-        state.survivor = Some(seen.entry(recovery.from).unwrap_or(silent));
+        state.survivor = Some(observed.entry(recovery.from).unwrap_or(unknown_entry));
     }
     Some(next_step(facts, status, &recovery))
 }
 
 /// Reports why a requested recovery is refused.
 pub(super) fn refuse_recovery(facts: &Facts<'_>) -> Option<Verdict> {
-    let why = requested_recovery(facts)?.err()?;
+    let refusal = requested_recovery(facts)?.err()?;
     Some(Verdict::stalled(
         "RecoveryRefused",
-        format!("the annotation {RECOVER} is refused: {why}"),
+        format!("the annotation {RECOVER} is refused: {refusal}"),
     ))
 }
 
 /// Reports an annotation that would discard a member although the cluster has a quorum.
 pub(super) fn report_stale_recovery(facts: &Facts<'_>) -> Option<Verdict> {
-    let seen = facts.seen;
-    seen.list.as_ref()?;
-    let request: Request = serde_json::from_str(seen.annotations.get(RECOVER)?).ok()?;
+    let observed = facts.observed;
+    observed.member_list.as_ref()?;
+    let request: Request = serde_json::from_str(observed.annotations.get(RECOVER)?).ok()?;
     let mut discarded = request.discard.iter();
     let member = discarded.find(|name| {
-        let number = seen.names.member_number(name);
+        let number = observed.names.member_number(name);
         number.is_some_and(|number| facts.list_entry(number).is_some())
     })?;
     let message = format!(
         "the annotation {RECOVER} would discard {member}, but a quorum of members is healthy, so no member is \
          discarded. Remove the annotation ('kubectl annotate etcd {} {RECOVER}-'); use {} to replace single members",
-        seen.names.cluster,
+        observed.names.cluster,
         crate::names::REPLACE
     );
     Some(Verdict::stalled("RecoveryRefused", message))
@@ -165,15 +166,19 @@ pub(super) fn report_stale_recovery(facts: &Facts<'_>) -> Option<Verdict> {
 
 /// Whether the annotation was already set while the cluster had a quorum.
 fn is_stale(facts: &Facts<'_>, text: &str) -> bool {
-    let state = facts.seen.status.recovery.as_ref();
-    state.is_some_and(|state| state.request.as_ref() == Some(&hash_recovery_request(text)))
+    facts
+        .observed
+        .status
+        .recovery
+        .as_ref()
+        .is_some_and(|state| state.request.as_ref() == Some(&hash_recovery_request(text)))
 }
 
 /// Reads the request from the annotation. Without one, a member whose record already says `force-new` continues its
 /// recovery.
 fn current_recovery(facts: &Facts<'_>) -> Option<Result<Recovery, String>> {
-    let asked = facts.seen.annotations.get(RECOVER);
-    if let Some(text) = asked.filter(|text| !is_stale(facts, text)) {
+    let annotation = facts.observed.annotations.get(RECOVER);
+    if let Some(text) = annotation.filter(|text| !is_stale(facts, text)) {
         return Some(parse_request(facts, text));
     }
     let mut forced = facts.forced_members();
@@ -191,22 +196,23 @@ fn current_recovery(facts: &Facts<'_>) -> Option<Result<Recovery, String>> {
 }
 
 fn parse_request(facts: &Facts<'_>, text: &str) -> Result<Recovery, String> {
-    let seen = facts.seen;
+    let observed = facts.observed;
     let request: Request = serde_json::from_str(text).map_err(|error| {
         format!("the annotation {RECOVER} is invalid ({error}): its format is {FORMAT}")
     })?;
-    let cluster = &seen.names.cluster;
+    let cluster = &observed.names.cluster;
     let risk = request.accept_split_risk.as_ref();
     if risk.is_some_and(|risk| risk != cluster) {
         return Err(format!(
             "acceptSplitRisk in the annotation {RECOVER} must be the cluster's name, {cluster}, or absent"
         ));
     }
+
     let from = check_survivor(facts, &request.from)?;
     let numbers = request
         .discard
         .iter()
-        .filter_map(|name| seen.names.member_number(name));
+        .filter_map(|name| observed.names.member_number(name));
     let recovery = Recovery {
         from,
         accepted: risk.is_some(),
@@ -214,16 +220,18 @@ fn parse_request(facts: &Facts<'_>, text: &str) -> Result<Recovery, String> {
             .filter(|number| *number <= MAX_NUMBER)
             .fold(from, i64::max),
     };
+
     // These checks are for choosing a survivor. One whose record already says `force-new` is not checked again.
     if record_action(facts, from) != Some(Action::ForceNew) {
         check_no_quorum_runs(facts, &request, from)?;
         check_all_named(facts, &request, from)?;
         check_no_quorum_may_start(facts, &request, from)?;
     }
+
     let mut others = other_members(facts, from).map(|(number, _)| number);
     match others.find_map(|number| unconfirmed_termination(facts, number)) {
-        Some(why) if !recovery.accepted => Err(format!(
-            "{why}, so its pod may still run and accept writes. If the node is shut down for good, taint it ('kubectl \
+        Some(cause) if !recovery.accepted => Err(format!(
+            "{cause}, so its pod may still run and accept writes. If the node is shut down for good, taint it ('kubectl \
              taint node <node> node.kubernetes.io/out-of-service=nodeshutdown:NoExecute'); {}",
             split_risk_hint(facts)
         )),
@@ -234,23 +242,26 @@ fn parse_request(facts: &Facts<'_>, text: &str) -> Result<Recovery, String> {
 fn split_risk_hint(facts: &Facts<'_>) -> String {
     format!(
         "to continue without that certainty, add \"acceptSplitRisk\":\"{}\" to the annotation {RECOVER}",
-        facts.seen.names.cluster
+        facts.observed.names.cluster
     )
 }
 
 /// The number of the named survivor, or why it cannot be the survivor.
 fn check_survivor(facts: &Facts<'_>, name: &str) -> Result<i64, String> {
-    let seen = facts.seen;
-    let number = seen.names.member_number(name);
-    let number = number.filter(|number| seen.members.get(number).is_some_and(may_have_data));
+    let observed = facts.observed;
+    let number = observed
+        .names
+        .member_number(name)
+        .filter(|number| observed.members.get(number).is_some_and(may_have_data));
     let Some(number) = number else {
         return Err(format!(
             "from in the annotation {RECOVER} names {name:?}, which is not a member with data. Members with data: {}",
-            facts.names_of(seen.members.keys().copied())
+            facts.names_of(observed.members.keys().copied())
         ));
     };
+
     let learner = facts.last_status(number).map(|last| last.role) == Some(Role::Learner);
-    let unfit = if seen.fenced.contains(&number) {
+    let obstacle = if observed.fenced.contains(&number) {
         Some(format!(
             "member {name} is fenced: remove the annotation {}",
             crate::names::FENCE
@@ -261,12 +272,12 @@ fn check_survivor(facts: &Facts<'_>, name: &str) -> Result<i64, String> {
         ))
     } else {
         data_loss(facts, number)
-            .map(|because| because.message)
+            .map(|reason| reason.message)
             .or_else(|| unconfirmed_termination(facts, number))
     };
-    match unfit {
-        Some(why) => Err(format!(
-            "{why}. Name another member as from in the annotation {RECOVER}"
+    match obstacle {
+        Some(cause) => Err(format!(
+            "{cause}. Name another member as from in the annotation {RECOVER}"
         )),
         None => Ok(number),
     }
@@ -275,13 +286,11 @@ fn check_survivor(facts: &Facts<'_>, name: &str) -> Result<i64, String> {
 /// Refuses the recovery if a quorum of members runs. They are electing a leader, or the network separates them from
 /// each other or from the operator. None of this justifies discarding a member.
 fn check_no_quorum_runs(facts: &Facts<'_>, request: &Request, from: i64) -> Result<(), String> {
-    let (run, all) = (
-        live_members(facts).count(),
-        member_count(facts, request, from),
-    );
-    if run >= quorum(all) && all > 1 {
+    let running = live_members(facts).count();
+    let total = member_count(facts, request, from);
+    if running >= quorum(total) && total > 1 {
         Err(format!(
-            "{run} of {all} members run, which is a quorum: they elect a leader soon. If they do not, check the \
+            "{running} of {total} members run, which is a quorum: they elect a leader soon. If they do not, check the \
              network between the members, and between them and the operator"
         ))
     } else {
@@ -303,13 +312,15 @@ fn member_count(facts: &Facts<'_>, request: &Request, from: i64) -> usize {
 /// Members that respond, or whose pod is ready on a reachable node.
 fn live_members(facts: &Facts<'_>) -> impl Iterator<Item = i64> {
     let serves = |number: i64| {
-        let seen = facts.seen.members.get(&number);
-        let pod = seen.and_then(|seen| seen.pod.as_ref());
+        let member = facts.observed.members.get(&number);
+        let pod = member.and_then(|member| member.pod.as_ref());
         pod.is_some_and(|pod| pod.ready && !pod.deleting)
             && unconfirmed_termination(facts, number).is_none()
     };
-    let settled = facts.established_members().into_iter();
-    settled.filter(move |number| facts.is_responding(*number) || serves(*number))
+    facts
+        .established_members()
+        .into_iter()
+        .filter(move |number| facts.is_responding(*number) || serves(*number))
 }
 
 /// Refuses the recovery while members that are about to start could form a quorum.
@@ -322,18 +333,18 @@ fn check_no_quorum_may_start(
     if is_in_progress(facts, from) || facts.forced_members().next().is_some() {
         return Ok(());
     }
-    let run: Vec<i64> = live_members(facts).collect();
+    let running: Vec<i64> = live_members(facts).collect();
     let idle = facts
         .established_members()
         .into_iter()
-        .filter(|number| !run.contains(number));
-    let coming: Vec<i64> = idle.filter(|number| may_start(facts, *number)).collect();
-    let all = member_count(facts, request, from);
-    if run.len() + coming.len() >= quorum(all) && all > 1 {
+        .filter(|number| !running.contains(number));
+    let starting: Vec<i64> = idle.filter(|number| may_start(facts, *number)).collect();
+    let total = member_count(facts, request, from);
+    if running.len() + starting.len() >= quorum(total) && total > 1 {
         Err(format!(
             "{} may still start, and then there is a quorum. The annotation takes effect if they have not started a \
              few minutes after their nodes are ready",
-            facts.names_of(coming)
+            facts.names_of(starting)
         ))
     } else {
         Ok(())
@@ -343,64 +354,72 @@ fn check_no_quorum_may_start(
 /// Whether a member that is down may still start: it has its data, its node is not known to be down, and its time to
 /// start is not over.
 fn may_start(facts: &Facts<'_>, number: i64) -> bool {
-    let Some(seen) = facts.seen.members.get(&number) else {
+    let Some(member) = facts.observed.members.get(&number) else {
         return false;
     };
-    if facts.seen.fenced.contains(&number) || data_loss(facts, number).is_some() {
+    if facts.observed.fenced.contains(&number) || data_loss(facts, number).is_some() {
         return false;
     }
     // It is stopped, and will be started unless it is discarded.
-    if seen.set.as_ref().is_some_and(|set| set.stopped) {
+    if member.set.as_ref().is_some_and(|set| set.stopped) {
         return true;
     }
-    let within = |since: Option<Timestamp>, patience| {
-        since.is_some_and(|since| saturating_add(since, patience) > facts.seen.now)
+    let within = |since: Option<Timestamp>, timeout| {
+        since.is_some_and(|since| saturating_add(since, timeout) > facts.observed.now)
     };
-    let Some(pod) = &seen.pod else {
-        return within(seen.pod_missing_since, POD_TIMEOUT);
+    let Some(pod) = &member.pod else {
+        return within(member.pod_missing_since, POD_TIMEOUT);
     };
     let Some(node) = &pod.node else {
         return within(pod.since, POD_TIMEOUT);
     };
-    let node = facts.seen.nodes.get(node);
-    let there = node.is_none_or(|node| node.ready && !node.gone);
+    let node = facts.observed.nodes.get(node);
+    let is_node_ready = node.is_none_or(|node| node.ready && !node.gone);
     // When a node returns, Kubernetes does not update the timestamps of the pods that were on it.
     let since = node.and_then(|node| node.since);
-    there && within(since.max(pod.since).max(pod.ends_at), START_TIMEOUT)
+    is_node_ready
+        && within(
+            since.max(pod.since).max(pod.deletion_deadline),
+            START_TIMEOUT,
+        )
 }
 
 /// Whether the PVCs were adopted from an earlier cluster with the same name.
 fn is_adopted(facts: &Facts<'_>) -> bool {
-    facts.seen.names.identity != facts.seen.names.uid
+    facts.observed.names.identity != facts.observed.names.uid
 }
 
 /// Whether a recovery from this member is already in progress.
 fn is_in_progress(facts: &Facts<'_>, from: i64) -> bool {
-    let operation = facts.seen.status.operation.as_ref();
-    operation.is_some_and(|operation| {
-        operation.r#type == OperationType::Recover && operation.member == from
-    })
+    facts
+        .observed
+        .status
+        .operation
+        .as_ref()
+        .is_some_and(|operation| {
+            operation.r#type == OperationType::Recover && operation.member == from
+        })
 }
 
 /// Whether a name is that of a member that has no objects left.
 fn is_missing(facts: &Facts<'_>, name: &str) -> bool {
-    let number = facts.seen.names.member_number(name);
-    number.is_some_and(|number| !facts.seen.members.contains_key(&number))
+    let number = facts.observed.names.member_number(name);
+    number.is_some_and(|number| !facts.observed.members.contains_key(&number))
 }
 
 /// Checks that `discard` names all other members, except those that respond and have no more log than the survivor.
 fn check_all_named(facts: &Facts<'_>, request: &Request, from: i64) -> Result<(), String> {
-    let seen = facts.seen;
+    let observed = facts.observed;
     let others: Vec<i64> = other_members(facts, from)
         .map(|(number, _)| number)
         .collect();
     let discarded: Vec<Option<i64>> = request
         .discard
         .iter()
-        .map(|name| seen.names.member_number(name))
+        .map(|name| observed.names.member_number(name))
         .collect();
     let unknown = |name: &String| {
-        let number = seen.names.member_number(name);
+        let number = observed.names.member_number(name);
         !is_missing(facts, name) && number.is_none_or(|number| !others.contains(&number))
     };
     if let Some(name) = request.discard.iter().find(|name| unknown(name)) {
@@ -409,22 +428,28 @@ fn check_all_named(facts: &Facts<'_>, request: &Request, from: i64) -> Result<()
             facts.names_of(others)
         ));
     }
-    let own = seen.entry(from).map(|entry| (entry.term, entry.index));
-    let adds_nothing = |number: i64| {
-        let entry = seen.entry(number).map(|entry| (entry.term, entry.index));
-        entry.is_some() && entry <= own
+
+    let survivor_entry = observed.entry(from).map(|entry| (entry.term, entry.index));
+    let has_no_newer_entry = |number: i64| {
+        let entry = observed
+            .entry(number)
+            .map(|entry| (entry.term, entry.index));
+        entry.is_some() && entry <= survivor_entry
     };
     // Members that were stopped for this recovery passed the check when it began.
     let under_way = is_in_progress(facts, from);
     let stopped = |number: i64| {
-        let set = seen.members.get(&number).and_then(|seen| seen.set.as_ref());
-        under_way && set.is_none_or(|set| set.stopped) && !seen.fenced.contains(&number)
+        let set = observed
+            .members
+            .get(&number)
+            .and_then(|member| member.set.as_ref());
+        under_way && set.is_none_or(|set| set.stopped) && !observed.fenced.contains(&number)
     };
     let unnamed: Vec<i64> = others
         .iter()
         .copied()
         .filter(|number| {
-            !discarded.contains(&Some(*number)) && !adds_nothing(*number) && !stopped(*number)
+            !discarded.contains(&Some(*number)) && !has_no_newer_entry(*number) && !stopped(*number)
         })
         .collect();
     if unnamed.is_empty() {
@@ -438,26 +463,29 @@ fn check_all_named(facts: &Facts<'_>, request: &Request, from: i64) -> Result<()
 }
 
 fn record_action(facts: &Facts<'_>, number: i64) -> Option<Action> {
-    let seen = facts.seen.members.get(&number)?;
-    seen.bootstrap_record().map(|record| record.action)
+    let member = facts.observed.members.get(&number)?;
+    member.bootstrap_record().map(|record| record.action)
 }
 
 /// Whether a member may have data of the cluster. Members without data are not discarded, and join later.
-pub(super) fn may_have_data(seen: &MemberSeen) -> bool {
-    let action = seen.bootstrap_record().map(|record| record.action);
+pub(super) fn may_have_data(member: &ObservedMember) -> bool {
+    let action = member.bootstrap_record().map(|record| record.action);
     !matches!(action, None | Some(Action::Hold))
 }
 
 /// All members that may have data, except the survivor.
-fn other_members<'a>(facts: &Facts<'a>, from: i64) -> impl Iterator<Item = (i64, &'a MemberSeen)> {
-    let members = facts.seen.members.iter();
-    let others = members.filter(move |(number, seen)| **number != from && may_have_data(seen));
-    others.map(|(number, seen)| (*number, seen))
+fn other_members<'a>(
+    facts: &Facts<'a>,
+    from: i64,
+) -> impl Iterator<Item = (i64, &'a ObservedMember)> {
+    let members = facts.observed.members.iter();
+    let others = members.filter(move |(number, member)| **number != from && may_have_data(member));
+    others.map(|(number, member)| (*number, member))
 }
 
 /// Why the termination of a member's pod cannot be confirmed, if it cannot.
 fn unconfirmed_termination(facts: &Facts<'_>, number: i64) -> Option<String> {
-    let pod = facts.seen.members.get(&number)?.pod.as_ref()?;
+    let pod = facts.observed.members.get(&number)?.pod.as_ref()?;
     // An unscheduled pod has never run.
     pod.node.as_ref()?;
     facts.node_problem(number)
@@ -466,53 +494,55 @@ fn unconfirmed_termination(facts: &Facts<'_>, number: i64) -> Option<String> {
 /// The next step of a recovery: first stop the others, then restart the survivor.
 fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery) -> Verdict {
     let from = recovery.from;
-    let name = |number| facts.seen.names.member(number);
+    let name = |number| facts.observed.names.member(number);
     let working = |step, message: String| Verdict::working(step, "RecoveringQuorum", message);
-    for (number, seen) in other_members(facts, from) {
-        if let Some(step) = isolate_member(number, seen) {
+    for (number, member) in other_members(facts, from) {
+        if let Some(step) = isolate_member(number, member) {
             let message = format!("{}: removing it from the client Service", name(number));
             return working(step, message);
         }
-        if let Some(step) = scale_set(number, seen, true) {
+        if let Some(step) = scale_set(number, member, true) {
             return working(
                 step,
                 format!("{}: discarding and stopping it", name(number)),
             );
         }
     }
-    let mut left = other_members(facts, from).filter(|(_, seen)| !is_terminated(seen));
+
+    let mut remaining = other_members(facts, from).filter(|(_, member)| !is_terminated(member));
     let late = |number| facts.stuck_terminating(number, POD_TIMEOUT);
     let may_run_on =
         |number| unconfirmed_termination(facts, number).is_some() || late(number).is_some();
-    let awaited = left.find(|(number, _)| !(recovery.accepted && may_run_on(*number)));
+    let awaited = remaining.find(|(number, _)| !(recovery.accepted && may_run_on(*number)));
     if let Some((number, _)) = awaited {
-        let why = late(number)
-            .map(|why| {
+        let cause = late(number)
+            .map(|cause| {
                 format!(
-                    "; {why}, and may still accept writes: {}",
+                    "; {cause}, and may still accept writes: {}",
                     split_risk_hint(facts)
                 )
             })
             .unwrap_or_default();
         let message = format!(
-            "{}: waiting until its pod has terminated{why}",
+            "{}: waiting until its pod has terminated{cause}",
             name(number)
         );
         return working(Step::Wait, message);
     }
+
     let survivor = name(from);
     let working = |step, message: &str| working(step, format!("{survivor}: {message}"));
-    let nothing = MemberSeen::default();
-    let seen = facts.seen.members.get(&from).unwrap_or(&nothing);
+    let absent = ObservedMember::default();
+    let member = facts.observed.members.get(&from).unwrap_or(&absent);
     if record_action(facts, from) != Some(Action::ForceNew) {
         // It reads its record when it starts.
-        if let Some(step) = scale_set(from, seen, true) {
+        if let Some(step) = scale_set(from, member, true) {
             return working(step, "stopping it, to continue alone");
         }
-        if !is_terminated(seen) {
+        if !is_terminated(member) {
             return working(Step::Wait, "waiting until its pod has terminated");
         }
-        let mut force = record(facts, from, Action::ForceNew, None);
+        let mut force = new_record(facts, from, Action::ForceNew, None);
         // The server executes `force-new` once for each record ID. `next_member` is constant during this recovery, and
         // differs for the next, because members join in between.
         force.record_id = format!("{}-{}", force.record_id, status.next_member);
@@ -520,30 +550,36 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery)
             member: from,
             record: force,
             volume_uid: None,
-            replaces: seen.record.as_ref().map(|record| record.target.clone()),
+            replaces: member
+                .record
+                .as_ref()
+                .map(|record| record.preconditions.clone()),
         };
         return working(step, "starting it as the only member");
     }
-    let start = match seen.set {
+
+    let start = match member.set {
         None => Some(Step::CreateSet(from)),
-        Some(_) => scale_set(from, seen, false),
+        Some(_) => scale_set(from, member, false),
     };
     if let Some(step) = start {
         return working(step, "starting its pod as the only member");
     }
-    let pod = seen.pod.as_ref().filter(|pod| !pod.deleting);
-    if let Some(why) = pod.and_then(|pod| start_failure(facts, pod)) {
+
+    let pod = member.pod.as_ref().filter(|pod| !pod.deleting);
+    if let Some(cause) = pod.and_then(|pod| start_failure(facts, pod)) {
         let message = format!(
-            "member {survivor} was chosen to continue alone, but does not start: {why}. Fix it, or name another member \
+            "member {survivor} was chosen to continue alone, but does not start: {cause}. Fix it, or name another member \
              in the annotation {RECOVER}"
         );
         return Verdict::stalled("RecoveryFailed", message);
     }
+
     let leaderless = facts
         .status_of(from)
-        .is_some_and(|answer| answer.leader == 0);
+        .is_some_and(|response| response.leader == 0);
     if pod.is_some_and(|pod| leaderless && is_late(facts, pod))
-        && let Some(step) = scale_set(from, seen, true)
+        && let Some(step) = scale_set(from, member, true)
     {
         return working(step, "it did not read its bootstrap record; restarting it");
     }
@@ -551,28 +587,28 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery)
 }
 
 /// Whether a member has no pod and gets none.
-fn is_terminated(seen: &MemberSeen) -> bool {
-    seen.pod.is_none() && seen.set.as_ref().is_none_or(|set| set.idle)
+fn is_terminated(member: &ObservedMember) -> bool {
+    member.pod.is_none() && member.set.as_ref().is_none_or(|set| set.idle)
 }
 
-fn is_late(facts: &Facts<'_>, pod: &PodSeen) -> bool {
-    let over = |since| saturating_add(since, POD_TIMEOUT) < facts.seen.now;
+fn is_late(facts: &Facts<'_>, pod: &ObservedPod) -> bool {
+    let over = |since| saturating_add(since, POD_TIMEOUT) < facts.observed.now;
     pod.since.is_some_and(over)
 }
 
-fn start_failure(facts: &Facts<'_>, pod: &PodSeen) -> Option<String> {
+fn start_failure(facts: &Facts<'_>, pod: &ObservedPod) -> Option<String> {
     let refused = pod.refused.as_ref().map(|refused| refused.message.clone());
-    let trouble = pod.trouble.clone().filter(|_| is_late(facts, pod));
-    refused.or(trouble)
+    let problem = pod.problem.clone().filter(|_| is_late(facts, pod));
+    refused.or(problem)
 }
 
 /// Removes a member from the client Service, even if its pod is terminating: it may still run and be reachable.
-fn isolate_member(number: i64, seen: &MemberSeen) -> Option<Step> {
-    let pod = seen.pod.as_ref().filter(|pod| pod.serving);
-    remove_from_service(number, seen).or_else(|| {
+fn isolate_member(number: i64, member: &ObservedMember) -> Option<Step> {
+    let pod = member.pod.as_ref().filter(|pod| pod.serving);
+    remove_from_service(number, member).or_else(|| {
         Some(Step::UnservePod {
             member: number,
-            pod: pod?.target.uid.clone(),
+            pod: pod?.preconditions.uid.clone(),
         })
     })
 }
@@ -581,17 +617,17 @@ fn isolate_member(number: i64, seen: &MemberSeen) -> Option<Step> {
 pub fn recovery_message(status: &EtcdClusterStatus) -> Option<String> {
     let state = status.recovery.as_ref()?;
     let survivor = state.survivor.as_ref()?;
-    let has = match survivor.index {
+    let own_entry = match survivor.index {
         0 => "its last entry is unknown".to_owned(),
         index => format!("it has entry {index} of term {}", survivor.term),
     };
-    let most = state
+    let last_seen = state
         .last_seen
         .as_ref()
         .map(describe_last_entry)
         .unwrap_or_default();
     Some(format!(
-        "member {} continues alone; {has}{most}. If entries are lost, restart all clients that watch or cache once it \
+        "member {} continues alone; {own_entry}{last_seen}. If entries are lost, restart all clients that watch or cache once it \
          serves: revisions that they have seen are used again for other writes",
         survivor.member
     ))
@@ -607,16 +643,16 @@ fn describe_last_entry(last: &LogEntry) -> String {
 /// The last log entries of the responding members, and the last one seen with a quorum, for messages. The survivor
 /// should have the longest log.
 fn describe_logs(facts: &Facts<'_>) -> String {
-    let members = facts.seen.members.keys();
+    let members = facts.observed.members.keys();
     let entries = members
-        .filter_map(|number| facts.seen.entry(*number))
+        .filter_map(|number| facts.observed.entry(*number))
         .map(|entry| {
             format!(
                 "; {} has entry {} of term {}",
                 entry.member, entry.index, entry.term
             )
         });
-    let state = facts.seen.status.recovery.as_ref();
+    let state = facts.observed.status.recovery.as_ref();
     let last = state
         .and_then(|state| state.last_seen.as_ref())
         .map(describe_last_entry)
@@ -626,10 +662,10 @@ fn describe_logs(facts: &Facts<'_>) -> String {
 
 /// Reports that too many members are lost, fenced or unreachable for a quorum.
 pub(super) fn lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
-    let settled = facts.established_members();
-    let gone = |number: &i64| -> Option<(bool, String)> {
-        if facts.seen.fenced.contains(number) {
-            let member = facts.seen.names.member(*number);
+    let established = facts.established_members();
+    let unavailable = |number: &i64| -> Option<(bool, String)> {
+        if facts.observed.fenced.contains(number) {
+            let member = facts.observed.names.member(*number);
             return Some((false, format!("member {member} is fenced")));
         }
         if let Some(ConditionReason { message, .. }) = data_loss(facts, *number) {
@@ -637,29 +673,37 @@ pub(super) fn lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
         }
         Some((false, facts.unreachable_reason(*number)?))
     };
-    let gone: Vec<(bool, String)> = settled.iter().filter_map(gone).collect();
-    let left = settled.len() - gone.len();
-    if left >= quorum(settled.len()) {
+    let unavailable: Vec<(bool, String)> = established.iter().filter_map(unavailable).collect();
+    let remaining = established.len() - unavailable.len();
+    if remaining >= quorum(established.len()) {
         return None;
     }
-    let for_good = gone.iter().filter(|(for_good, _)| *for_good).count();
-    let what: Vec<&str> = gone.iter().map(|(_, what)| what.as_str()).collect();
-    let back = if settled.len() - for_good >= quorum(settled.len()) {
+
+    let permanent = unavailable
+        .iter()
+        .filter(|(permanent, _)| *permanent)
+        .count();
+    let causes: Vec<&str> = unavailable
+        .iter()
+        .map(|(_, causes)| causes.as_str())
+        .collect();
+    let remedy = if established.len() - permanent >= quorum(established.len()) {
         "Bring the other members back: the cluster then recovers by itself. If they are lost for good"
     } else {
         "Restore the volumes. If they are lost for good"
     };
-    let ways = if settled.len() == for_good {
+    let alternatives = if established.len() == permanent {
         "restore the cluster from a snapshot (documentation: 'Recover from a lost quorum')"
     } else {
         "continue with the data of one member, or restore the cluster from a snapshot (documentation: 'Recover \
              from a lost quorum')"
     };
+
     let message = format!(
-        "{}. {left} of {} members are left, which is no quorum: reads and writes fail. {back}, {ways}. The remaining \
+        "{}. {remaining} of {} members are left, which is no quorum: reads and writes fail. {remedy}, {alternatives}. The remaining \
          volumes are not changed{}{}",
-        what.join("; "),
-        settled.len(),
+        causes.join("; "),
+        established.len(),
         describe_logs(facts),
         stale_annotation_hint(facts)
     );
@@ -668,7 +712,7 @@ pub(super) fn lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
 
 /// A sentence about a stale annotation, for messages; empty if there is none.
 fn stale_annotation_hint(facts: &Facts<'_>) -> String {
-    let annotation = facts.seen.annotations.get(RECOVER);
+    let annotation = facts.observed.annotations.get(RECOVER);
     if annotation.is_some_and(|text| is_stale(facts, text)) {
         format!(
             ". The annotation {RECOVER} is older than this failure and is ignored: remove it, and set it again some \
@@ -683,19 +727,22 @@ fn stale_annotation_hint(facts: &Facts<'_>) -> String {
 /// when only some PVCs of a deleted cluster are adopted. If several members were not adopted, none is missing, and the
 /// cause is a network partition.
 pub(super) fn missing_members(facts: &Facts<'_>) -> Option<Verdict> {
-    let seen = facts.seen;
+    let observed = facts.observed;
     facts.cluster_id.as_ref()?;
-    let settled = facts.established_members();
-    let searches = |number: &i64| {
-        let pod = seen.members.get(number).and_then(|seen| seen.pod.as_ref());
+    let established = facts.established_members();
+    let is_leaderless = |number: &i64| {
+        let pod = observed
+            .members
+            .get(number)
+            .and_then(|member| member.pod.as_ref());
         let leaderless = facts
             .status_of(*number)
-            .is_some_and(|answer| answer.leader == 0);
+            .is_some_and(|response| response.leader == 0);
         leaderless && pod.is_some_and(|pod| !pod.deleting && is_late(facts, pod))
     };
-    if settled.is_empty()
-        || (settled.len() > 1 && !is_adopted(facts))
-        || !settled.iter().all(searches)
+    if established.is_empty()
+        || (established.len() > 1 && !is_adopted(facts))
+        || !established.iter().all(is_leaderless)
     {
         return None;
     }
@@ -704,7 +751,7 @@ pub(super) fn missing_members(facts: &Facts<'_>) -> Option<Verdict> {
          missing. Restore those volumes. If they are lost for good, continue with the data of one member, or restore \
          the cluster from a snapshot (documentation: 'Recover from a lost quorum'). The remaining volumes are not \
          changed{}{}",
-        facts.names_of(settled),
+        facts.names_of(established),
         describe_logs(facts),
         stale_annotation_hint(facts)
     );

@@ -8,41 +8,43 @@ use std::time::Duration;
 
 use crds::duration;
 
-use crate::observe::DISK_FAILED;
+use crate::{observed::pod::DISK_FAILED, time::saturating_add};
 
-use super::{Facts, Step, Verdict, operation::saturating_add, roll::is_node_unreachable};
+use super::{Facts, Step, Verdict, roll::is_node_unreachable};
 
 /// The termination message of a member that exited because of an I/O error.
 pub(super) fn disk_error<'a>(facts: &'a Facts<'_>, number: i64) -> Option<&'a str> {
-    let pod = facts.seen.members.get(&number)?.pod.as_ref()?;
-    let refused = pod.refused.as_ref().filter(|_| !pod.ready);
-    let refused = refused.filter(|refused| refused.reason == DISK_FAILED);
+    let pod = facts.observed.members.get(&number)?.pod.as_ref()?;
+    let refused = pod
+        .refused
+        .as_ref()
+        .filter(|_| !pod.ready)
+        .filter(|refused| refused.reason == DISK_FAILED);
     refused.map(|refused| refused.message.as_str())
 }
 
 /// Deletes the pod of a member whose volume fails, once per outage: a pod that was created since then has already
 /// remounted it.
 pub(super) fn remount_volumes(facts: &Facts<'_>) -> Option<Verdict> {
-    let grace = duration::of(&facts.seen.spec.repair.disk_grace);
-    let grace = grace.unwrap_or(Duration::MAX);
-    let mut members = facts.seen.members.iter();
-    let (member, step) = members.find_map(|(number, seen)| {
+    let grace = duration::parse(&facts.observed.spec.repair.disk_grace).unwrap_or(Duration::MAX);
+    let mut members = facts.observed.members.iter();
+    let (member, step) = members.find_map(|(number, member)| {
         disk_error(facts, *number)?;
         // A pod on an unreachable node would terminate only when the node is back.
-        if is_node_unreachable(facts, *number, seen) {
+        if is_node_unreachable(facts, *number, member) {
             return None;
         }
         let down = facts.last_status(*number)?.down_since.as_ref()?.0;
-        let pod = seen.pod.as_ref().filter(|pod| !pod.deleting)?;
+        let pod = member.pod.as_ref().filter(|pod| !pod.deleting)?;
         let is_old = pod.created.is_some_and(|created| created <= down);
         let step = Step::DeletePod {
             member: *number,
-            pod: pod.target.clone(),
+            pod: pod.preconditions.clone(),
         };
-        let due = is_old && saturating_add(down, grace) <= facts.seen.now;
+        let due = is_old && saturating_add(down, grace) <= facts.observed.now;
         due.then_some((*number, step))
     })?;
-    let member = facts.seen.names.member(member);
+    let member = facts.observed.names.member(member);
     let message = format!("{member}: its disk fails; restarting the pod to mount it again");
     Some(Verdict::working(step, "Remounting", message))
 }

@@ -39,17 +39,21 @@ use crds::{
 use jiff::{SignedDuration, Timestamp};
 
 use crate::{
-    desired::ACCESS_FLAGS,
+    desired::access::ACCESS_FLAGS,
+    message::ConditionReason,
     names::{FENCE, REPLACE},
-    observe::{DATA_DAMAGED, DATA_LOST, DISK_FAILED, FOREIGN_DATA, INVALID_FLAGS},
+    observed::pod::{DATA_DAMAGED, DATA_LOST, DISK_FAILED, FOREIGN_DATA, INVALID_FLAGS},
+    time::saturating_add,
 };
 
 use super::{
-    ConditionReason, Facts, Step, Verdict,
-    begin::{create_objects, is_blocked_by_anti_affinity},
+    Facts, Step, Verdict,
+    create::create_objects,
     grow::{add_missing_member, join_members, running_pod},
-    leave::{is_cordoned, remove_from_service, remove_member, transfer_leadership},
-    operation::{is_backoff_over, new_operation, run_operation, saturating_add},
+    leadership::{is_cordoned, transfer_leadership},
+    leave::{remove_from_service, remove_member},
+    operation::{is_backoff_over, new_operation, run_operation},
+    pod_problems::is_blocked_by_anti_affinity,
     recover::{lost_quorum, missing_members},
     remount,
     roll::{hold_reason, needs_update},
@@ -68,7 +72,7 @@ struct Cause {
     /// How likely the member is to recover.
     kind: Kind,
     /// What happened.
-    because: ConditionReason,
+    reason: ConditionReason,
 }
 
 /// The kinds of causes, the most urgent first.
@@ -99,43 +103,52 @@ impl Kind {
 /// Why a member is to be replaced, if it is. A fenced member never is: a user stopped it on purpose, to inspect its
 /// volume.
 fn replacement_cause(facts: &Facts<'_>, number: i64) -> Option<Cause> {
-    if facts.seen.fenced.contains(&number) {
+    if facts.observed.fenced.contains(&number) {
         return None;
     }
-    let member = facts.seen.names.member(number);
-    let caused = |kind, reason, message| {
+    let member = facts.observed.names.member(number);
+    let cause = |kind, reason, message| {
         let because = ConditionReason::new(reason, message);
-        Some(Cause { kind, because })
+        Some(Cause {
+            kind,
+            reason: because,
+        })
     };
-    let asked = facts.seen.replace.contains(&number);
+    let is_requested = facts.observed.replace.contains(&number);
     // During a CORRUPT alarm no member may get data from one that a user named for replacement.
-    if facts.is_corrupt(number) || (asked && facts.has_corrupt_alarm()) {
+    if facts.is_corrupt(number) || (is_requested && facts.has_corrupt_alarm()) {
         let message = format!("the data of member {member} differs from the other members' data");
-        return caused(Kind::Corrupt, "MemberCorrupt", message);
+        return cause(Kind::Corrupt, "MemberCorrupt", message);
     }
+
     let healthy = facts.is_healthy(number);
     if let Some(because) = data_loss(facts, number) {
         // A terminating PVC exists as long as its pod, and the member serves until then.
         let kind = if healthy { Kind::Requested } else { Kind::Lost };
-        return Some(Cause { kind, because });
+        return Some(Cause {
+            kind,
+            reason: because,
+        });
     }
-    if asked {
+
+    if is_requested {
         let kind = if healthy {
             Kind::Requested
         } else {
             Kind::Unreachable
         };
         let message = format!("member {member} is replaced because of an annotation");
-        return caused(kind, "ReplacementAsked", message);
+        return cause(kind, "ReplacementAsked", message);
     }
+
     if let Some(error) = remount::disk_error(facts, number).filter(|_| !healthy) {
         let message = format!("the disk of member {member} fails: {error}");
-        return caused(Kind::Unreachable, DISK_FAILED, message);
+        return cause(Kind::Unreachable, DISK_FAILED, message);
     }
     if let Some(message) = facts.unreachable_reason(number).filter(|_| !healthy) {
-        return caused(Kind::Unreachable, "MemberAway", message);
+        return cause(Kind::Unreachable, "MemberAway", message);
     }
-    caused(
+    cause(
         Kind::VolumeMismatch,
         "ReplacingDisks",
         volume_mismatch(facts, number)?,
@@ -144,9 +157,9 @@ fn replacement_cause(facts: &Facts<'_>, number: i64) -> Option<Cause> {
 
 /// Why a member's data is permanently lost or unusable, if it is.
 pub(super) fn data_loss(facts: &Facts<'_>, number: i64) -> Option<ConditionReason> {
-    let member = facts.seen.names.member(number);
-    let seen = facts.seen.members.get(&number);
-    let refused = seen.and_then(|seen| seen.pod.as_ref()?.refused.as_ref());
+    let member = facts.observed.names.member(number);
+    let observed_member = facts.observed.members.get(&number);
+    let refused = observed_member.and_then(|member| member.pod.as_ref()?.refused.as_ref());
     let known = [DATA_LOST, DATA_DAMAGED, FOREIGN_DATA].into_iter();
     let reported = refused.and_then(|refused| {
         let reason = known.into_iter().find(|known| refused.reason == *known)?;
@@ -156,9 +169,9 @@ pub(super) fn data_loss(facts: &Facts<'_>, number: i64) -> Option<ConditionReaso
         let message = format!("member {member} does not start: {}", refused.message);
         return Some(ConditionReason::new(reason, message));
     }
-    let data = seen.and_then(|seen| seen.volume.as_ref());
+    let data = observed_member.and_then(|member| member.volume.as_ref());
     let pvc = match data.filter(|data| data.wal.is_some() && !data.deleting && !data.lost) {
-        Some(_) => facts.seen.names.wal_volume(number),
+        Some(_) => facts.observed.names.wal_volume(number),
         None => member.clone(),
     };
     let message = format!(
@@ -172,20 +185,20 @@ pub(super) fn data_loss(facts: &Facts<'_>, number: i64) -> Option<ConditionReaso
 /// When a member may be replaced: a grace period after it was last ready. If it was already down when its node became
 /// unreachable, as after a drain, the period starts again then.
 fn due_at(facts: &Facts<'_>, number: i64, kind: Kind) -> Option<Timestamp> {
-    let repair = &facts.seen.spec.repair;
-    if facts.seen.replace.contains(&number) {
-        return Some(facts.seen.now);
+    let repair = &facts.observed.spec.repair;
+    if facts.observed.replace.contains(&number) {
+        return Some(facts.observed.now);
     }
     let grace = match kind {
-        Kind::Corrupt | Kind::Requested | Kind::VolumeMismatch => return Some(facts.seen.now),
-        Kind::Lost => duration::of(&repair.disk_grace),
-        Kind::Unreachable => duration::of(&repair.unreachable_timeout),
+        Kind::Corrupt | Kind::Requested | Kind::VolumeMismatch => return Some(facts.observed.now),
+        Kind::Lost => duration::parse(&repair.disk_grace),
+        Kind::Unreachable => duration::parse(&repair.unreachable_timeout),
     };
     let down = facts.last_status(number)?.down_since.as_ref()?.0;
-    let away = facts
+    let unreachable_since = facts
         .unreachable_since(number)
         .filter(|_| kind == Kind::Unreachable);
-    let since = away.map_or(down, |away| away.max(down));
+    let since = unreachable_since.map_or(down, |unreachable_since| unreachable_since.max(down));
     Some(saturating_add(since, grace.unwrap_or(Duration::MAX)))
 }
 
@@ -193,20 +206,20 @@ fn due_at(facts: &Facts<'_>, number: i64, kind: Kind) -> Option<Timestamp> {
 /// can be removed come before all others.
 fn voters_to_replace(facts: &Facts<'_>) -> Vec<(i64, Cause)> {
     let voters = facts.voter_numbers();
-    let mut broken: Vec<(i64, Cause)> = voters
+    let mut voters_with_cause: Vec<(i64, Cause)> = voters
         .filter_map(|number| Some((number, replacement_cause(facts, number)?)))
         .collect();
-    broken.sort_by_key(|(number, cause)| {
+    voters_with_cause.sort_by_key(|(number, cause)| {
         let stays = facts.has_corrupt_alarm() && !facts.can_spare(*number);
         (stays, cause.kind, facts.is_leader(*number), *number)
     });
-    broken
+    voters_with_cause
 }
 
 /// The successor, if it is already a voter while the member that it replaces still is. It then takes the place of
 /// whichever member is removed next.
 fn promoted_successor(facts: &Facts<'_>) -> Option<i64> {
-    let operation = facts.seen.status.operation.as_ref()?;
+    let operation = facts.observed.status.operation.as_ref()?;
     let replaces = operation.r#type == OperationType::Replace && facts.is_voter(operation.member);
     let one_more = facts.voter_numbers().count() == facts.desired_voters() + 1;
     let successor = operation.partner.filter(|_| replaces && one_more);
@@ -219,9 +232,10 @@ fn next_replacement(
     facts: &Facts<'_>,
     status: &EtcdClusterStatus,
 ) -> Option<Result<Operation, Verdict>> {
-    facts.seen.list.as_ref()?;
-    let broken = voters_to_replace(facts).into_iter();
-    let mut all = broken.map(|(number, cause)| plan_replacement(facts, status, number, cause));
+    facts.observed.member_list.as_ref()?;
+    let voters_with_cause = voters_to_replace(facts).into_iter();
+    let mut all =
+        voters_with_cause.map(|(number, cause)| plan_replacement(facts, status, number, cause));
     let begins = |one: &Option<Result<Operation, Verdict>>| matches!(one, Some(Ok(_)));
     let first = all.next()?;
     if begins(&first) {
@@ -238,76 +252,89 @@ fn plan_replacement(
     number: i64,
     cause: Cause,
 ) -> Option<Result<Operation, Verdict>> {
-    let seen = facts.seen;
-    let arrived = promoted_successor(facts);
+    let observed = facts.observed;
+    let promoted = promoted_successor(facts);
     // With too many voters, a scale-in removes this member first. A corrupt member does not wait for that, because it
     // blocks all writes.
-    let surplus = facts.has_too_many_voters() && arrived.is_none();
-    let newest = arrived == Some(number) && facts.is_healthy(number);
+    let surplus = facts.has_too_many_voters() && promoted.is_none();
+    let newest = promoted == Some(number) && facts.is_healthy(number);
     if cause.kind != Kind::Corrupt && (surplus || newest) {
         return None;
     }
-    let ConditionReason { reason, message } = cause.because;
-    let member = seen.names.member(number);
-    let wait = |why: String| {
-        let message = format!("{message}; {why}");
+
+    let ConditionReason { reason, message } = cause.reason;
+    let member = observed.names.member(number);
+    let wait = |explanation: String| {
+        let message = format!("{message}; {explanation}");
         Some(Err(Verdict::working(Step::Wait, reason, message)))
     };
-    let planned = cause.kind == Kind::VolumeMismatch;
-    if planned && hold_reason(facts, &[number]).is_some() {
+
+    let is_planned = cause.kind == Kind::VolumeMismatch;
+    if is_planned && hold_reason(facts, &[number]).is_some() {
         return None;
     }
     // Missing members are added first.
     if matches!(cause.kind, Kind::Requested | Kind::VolumeMismatch) && facts.missing_voters() > 0 {
         return None;
     }
-    let asked = planned || seen.replace.contains(&number);
-    let alone = facts.voters.len() == 1;
-    if alone && matches!(cause.kind, Kind::Lost | Kind::Corrupt) {
-        let what = "It is the only member, so it cannot be replaced: restore the volume, or restore the cluster from a \
+
+    let is_requested = is_planned || observed.replace.contains(&number);
+    let is_only_member = facts.voters.len() == 1;
+    if is_only_member && matches!(cause.kind, Kind::Lost | Kind::Corrupt) {
+        let remedy = "It is the only member, so it cannot be replaced: restore the volume, or restore the cluster from a \
                     snapshot (documentation: 'Recover from a lost quorum')";
-        return Some(Err(Verdict::stalled(reason, format!("{message}. {what}"))));
+        return Some(Err(Verdict::stalled(
+            reason,
+            format!("{message}. {remedy}"),
+        )));
     }
-    if seen.spec.repair.mode == RepairMode::Manual && !asked {
-        let what = format!(
+    if observed.spec.repair.mode == RepairMode::Manual && !is_requested {
+        let remedy = format!(
             "spec.repair.mode is Manual: fix the cause, or replace the member with 'kubectl -n {} annotate etcd {} \
              --overwrite cairn.dev/replace={member}'",
-            seen.names.namespace, seen.names.cluster
+            observed.names.namespace, observed.names.cluster
         );
-        return Some(Err(Verdict::stalled(reason, format!("{message}. {what}"))));
+        return Some(Err(Verdict::stalled(
+            reason,
+            format!("{message}. {remedy}"),
+        )));
     }
+
     match due_at(facts, number, cause.kind) {
-        Some(due) if due <= seen.now => {}
+        Some(due) if due <= observed.now => {}
         Some(due) => return wait(format!("it is replaced after {due} unless it recovers")),
         None => return wait("it will be replaced unless it recovers".to_owned()),
     }
-    if !asked && let Some(until) = rate_limited_until(facts, status) {
-        let many = seen.spec.repair.max_per_hour;
+    if !is_requested && let Some(until) = rate_limited_until(facts, status) {
+        let limit = observed.spec.repair.max_per_hour;
         return wait(format!(
-            "{many} members were replaced within an hour; the next replacement is after {until}. Find the cause of the \
+            "{limit} members were replaced within an hour; the next replacement is after {until}. Find the cause of the \
              failures"
         ));
     }
+
     // No member joins during a CORRUPT alarm.
-    let succeeded = cause.kind.needs_successor_first() && !facts.has_corrupt_alarm();
-    let all = succeeded && facts.all_voters_healthy();
-    if !all && (planned || !facts.can_spare(number)) {
+    let needs_successor = cause.kind.needs_successor_first() && !facts.has_corrupt_alarm();
+    let are_all_healthy = needs_successor && facts.all_voters_healthy();
+    if !are_all_healthy && (is_planned || !facts.can_spare(number)) {
         return wait("it is replaced when enough other members are healthy".to_owned());
     }
-    if succeeded && arrived.is_none() && !is_backoff_over(facts, status) {
+    if needs_successor && promoted.is_none() && !is_backoff_over(facts, status) {
         return wait("the last replacement did not join in time".to_owned());
     }
+
     // Reuse the successor of another member, or a member that is already joining.
-    let coming = arrived.or_else(|| facts.pending_members().first().copied());
+    let joining = promoted.or_else(|| facts.pending_members().first().copied());
     // No new member is created while the sizes are too small. With no operation in progress, `RefuseSmallSizes` reports
     // that and reclaims space.
-    if succeeded && coming.is_none() && sizes_too_small(facts).is_some() {
+    if needs_successor && joining.is_none() && sizes_too_small(facts).is_some() {
         return None;
     }
-    let successor = succeeded.then(|| coming.unwrap_or(status.next_member));
-    let successor = successor.filter(|successor| *successor != number);
-    let begun = new_operation(seen, OperationType::Replace, number, successor);
-    Some(Ok(begun))
+    let successor = needs_successor
+        .then(|| joining.unwrap_or(status.next_member))
+        .filter(|successor| *successor != number);
+    let operation = new_operation(observed, OperationType::Replace, number, successor);
+    Some(Ok(operation))
 }
 
 /// When the next replacement is allowed, if `spec.repair.maxPerHour` is reached.
@@ -316,12 +343,12 @@ fn rate_limited_until(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<T
         .replacements
         .iter()
         .map(|begun| saturating_add(begun.0, HOUR.unsigned_abs()));
-    let mut ahead: Vec<Timestamp> = ends.filter(|end| *end > facts.seen.now).collect();
-    ahead.sort_unstable();
-    let most = usize::try_from(facts.seen.spec.repair.max_per_hour).unwrap_or(usize::MAX);
+    let mut expiries: Vec<Timestamp> = ends.filter(|end| *end > facts.observed.now).collect();
+    expiries.sort_unstable();
+    let limit = usize::try_from(facts.observed.spec.repair.max_per_hour).unwrap_or(usize::MAX);
     // The time when enough replacements are older than an hour to allow another.
-    let too_many = (ahead.len() + 1).checked_sub(most.max(1))?;
-    ahead.get(too_many.checked_sub(1)?).copied()
+    let too_many = (expiries.len() + 1).checked_sub(limit.max(1))?;
+    expiries.get(too_many.checked_sub(1)?).copied()
 }
 
 /// Records a replacement for the rate limit, if the operator decided on it itself.
@@ -331,11 +358,12 @@ pub(super) fn record_replacement(
     operation: &Operation,
 ) {
     let number = operation.member;
-    let planned =
+    let is_planned =
         replacement_cause(facts, number).is_some_and(|cause| cause.kind == Kind::VolumeMismatch);
-    let own = facts.is_voter(number) && !planned && !facts.seen.replace.contains(&number);
-    if operation.r#type == OperationType::Replace && own {
-        let now = facts.seen.now;
+    let is_automatic =
+        facts.is_voter(number) && !is_planned && !facts.observed.replace.contains(&number);
+    if operation.r#type == OperationType::Replace && is_automatic {
+        let now = facts.observed.now;
         let recent = |begun: &Timestamp| saturating_add(*begun, HOUR.unsigned_abs()) > now;
         status.replacements.retain(|begun| recent(&begun.0));
         status.replacements.push(operation.started_at.clone());
@@ -350,19 +378,23 @@ pub(super) fn due_replacement(facts: &Facts<'_>, status: &EtcdClusterStatus) -> 
 /// Whether the replacement of a voter is still needed.
 pub(super) fn is_needed(facts: &Facts<'_>, operation: &Operation) -> bool {
     let successor = operation.partner.filter(|partner| facts.is_voter(*partner));
-    let most = facts.desired_voters() + usize::from(successor.is_some());
+    let max_voters = facts.desired_voters() + usize::from(successor.is_some());
     // A member without a successor is removed first, whatever `spec.replicas` is.
-    let surplus = operation.partner.is_some() && facts.voter_numbers().count() > most;
+    let surplus = operation.partner.is_some() && facts.voter_numbers().count() > max_voters;
     // A member that has recovered is removed only for a successor. That successor may be needed instead for another
     // member that was removed meanwhile.
     let serves = facts.is_healthy(operation.member) && !facts.has_corrupt_alarm();
-    let alone = serves && operation.partner.is_none();
-    let early = serves && facts.voters.len() < most;
+    let lacks_successor = serves && operation.partner.is_none();
+    let is_premature = serves && facts.voters.len() < max_voters;
     // A successor that a user removed from etcd never joins.
     let removed = operation
         .partner
         .is_some_and(|partner| facts.is_removed(partner));
-    !alone && !early && !surplus && !removed && replacement_cause(facts, operation.member).is_some()
+    !lacks_successor
+        && !is_premature
+        && !surplus
+        && !removed
+        && replacement_cause(facts, operation.member).is_some()
 }
 
 /// Begins a replacement, or reports why it cannot begin yet.
@@ -391,8 +423,8 @@ pub(super) fn is_preempted(
         // not removed until all others are healthy again.
         OperationType::Replace if votes && operation.partner.is_some() => {
             let serves = facts.is_healthy(operation.member);
-            let other = due_replacement(facts, status);
-            let other = other.filter(|other| other.member != operation.member);
+            let other =
+                due_replacement(facts, status).filter(|other| other.member != operation.member);
             other.is_some_and(|other| {
                 other.partner.is_none() || (serves && !facts.is_healthy(other.member))
             })
@@ -410,11 +442,12 @@ pub(super) fn continue_replacement(facts: &Facts<'_>, operation: &Operation) -> 
     let Some(successor) = awaited else {
         return remove_member(facts, operation);
     };
-    let member = facts.seen.names.member(successor);
+    let member = facts.observed.names.member(successor);
     let working = |step, message: &str| {
         let message = format!("{member}: {message}");
         Some(Verdict::working(step, "Replacing", message))
     };
+
     let odd = facts.voters.len() % 2 == 1;
     let lost = replacement_cause(facts, number).is_some_and(|cause| cause.kind <= Kind::Lost);
     if lost || (!odd && !facts.is_healthy(number)) {
@@ -423,15 +456,16 @@ pub(super) fn continue_replacement(facts: &Facts<'_>, operation: &Operation) -> 
     if let Some(verdict) = free_node(facts, number, successor) {
         return Some(verdict);
     }
+
     // With an even number of voters only a serving member gets here, and another voter then costs no fault tolerance.
-    if facts.may_add() && facts.others_healthy(number) {
+    if facts.can_add_member() && facts.others_healthy(number) {
         let joins = join_members(facts, operation);
         return joins.or_else(|| working(Step::Wait, "waiting for its objects"));
     }
     if let Some(step) = create_objects(facts, successor) {
         return working(step, "creating the member's objects");
     }
-    match facts.seen.members.get(&successor).and_then(running_pod) {
+    match facts.observed.members.get(&successor).and_then(running_pod) {
         Some(_) => remove_member(facts, operation),
         None => working(
             Step::Wait,
@@ -451,15 +485,15 @@ fn free_node(facts: &Facts<'_>, number: i64, successor: i64) -> Option<Verdict> 
     if !is_blocked_by_anti_affinity(facts, successor) || !can_free_node(facts, number) {
         return None;
     }
-    let seen = facts.seen.members.get(&number)?;
-    let step = match remove_from_service(number, seen) {
+    let member = facts.observed.members.get(&number)?;
+    let step = match remove_from_service(number, member) {
         Some(step) => step,
         None if facts.is_leader(number) => {
-            transfer_leadership(facts, number, seen).unwrap_or(Step::Wait)
+            transfer_leadership(facts, number, member).unwrap_or(Step::Wait)
         }
-        None => scale_set(number, seen, true)?,
+        None => scale_set(number, member, true)?,
     };
-    let names = &facts.seen.names;
+    let names = &facts.observed.names;
     let message = format!(
         "{}: stopping it, since its node is the only one for {}",
         names.member(number),
@@ -470,13 +504,13 @@ fn free_node(facts: &Facts<'_>, number: i64, successor: i64) -> Option<Verdict> 
 
 /// The member that was stopped, or is about to be, to free a node for this successor.
 fn member_freeing_node(facts: &Facts<'_>, successor: i64) -> Option<i64> {
-    let operation = facts.seen.status.operation.as_ref()?;
+    let operation = facts.observed.status.operation.as_ref()?;
     let replaces = operation.r#type == OperationType::Replace;
     let number = operation.member;
-    let own = replaces && operation.partner == Some(successor) && facts.is_voter(number);
-    let set = facts.seen.members.get(&number)?.set.as_ref();
-    let stopped = set.is_some_and(|set| set.stopped) && !facts.seen.should_stop(number);
-    (own && (stopped || can_free_node(facts, number))).then_some(number)
+    let is_replaced = replaces && operation.partner == Some(successor) && facts.is_voter(number);
+    let set = facts.observed.members.get(&number)?.set.as_ref();
+    let stopped = set.is_some_and(|set| set.stopped) && !facts.observed.should_stop(number);
+    (is_replaced && (stopped || can_free_node(facts, number))).then_some(number)
 }
 
 /// Whether a successor that anti-affinity blocks gets the node of the member that it replaces. No user has to act then.
@@ -486,34 +520,34 @@ pub(super) fn gets_freed_node(facts: &Facts<'_>, successor: i64) -> bool {
 
 /// Whether a successor does not run although a member was stopped for it. The successor is then abandoned, and the
 /// member starts again.
-pub(super) fn is_node_freed_in_vain(facts: &Facts<'_>, successor: i64) -> bool {
+pub(super) fn has_successor_timed_out(facts: &Facts<'_>, successor: i64) -> bool {
     let is_stopped = |number: i64| {
         let set = facts
-            .seen
+            .observed
             .members
             .get(&number)
-            .and_then(|seen| seen.set.as_ref());
+            .and_then(|member| member.set.as_ref());
         set.is_some_and(|set| set.stopped)
     };
-    let seen = facts.seen.members.get(&successor);
-    let pod = seen.and_then(|seen| seen.pod.as_ref());
+    let member = facts.observed.members.get(&successor);
+    let pod = member.and_then(|member| member.pod.as_ref());
     let since = pod.filter(|pod| !pod.running).and_then(|pod| pod.since);
-    let late =
-        since.is_some_and(|since| saturating_add(since, SUCCESSOR_START_TIMEOUT) <= facts.seen.now);
+    let late = since
+        .is_some_and(|since| saturating_add(since, SUCCESSOR_START_TIMEOUT) <= facts.observed.now);
     late && member_freeing_node(facts, successor).is_some_and(is_stopped)
 }
 
 /// How a user can cancel the replacement that needs this successor, for messages. The old member then stays.
-pub(super) fn how_to_cancel(facts: &Facts<'_>, successor: i64) -> Option<String> {
-    let operation = facts.seen.status.operation.as_ref()?;
+pub(super) fn describe_cancellation(facts: &Facts<'_>, successor: i64) -> Option<String> {
+    let operation = facts.observed.status.operation.as_ref()?;
     let number = operation.member;
     let replaces = operation.r#type == OperationType::Replace && facts.is_voter(number);
     let cause = replacement_cause(facts, number)
         .filter(|_| replaces && operation.partner == Some(successor))?;
-    let member = facts.seen.names.member(number);
+    let member = facts.observed.names.member(number);
     Some(match cause.kind {
         Kind::VolumeMismatch => "revert spec.storage".to_owned(),
-        _ if facts.seen.replace.contains(&number) => {
+        _ if facts.observed.replace.contains(&number) => {
             format!("remove {member} from the annotation {REPLACE}")
         }
         _ => format!("bring member {member} back"),
@@ -522,16 +556,21 @@ pub(super) fn how_to_cancel(facts: &Facts<'_>, successor: i64) -> Option<String>
 
 /// Reports a member whose server refuses its flags. This blocks no other member.
 pub(super) fn invalid_flags(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let mut members = facts.seen.members.iter();
-    let (number, refused) = members.find_map(|(number, seen)| {
+    let mut members = facts.observed.members.iter();
+    let (number, refused) = members.find_map(|(number, member)| {
         // A pod from an older spec is about to be updated anyway.
-        let pod = seen.pod.as_ref();
-        let pod = pod.filter(|pod| !needs_update(facts, &pod.made))?;
-        let refused = pod.refused.as_ref();
-        let refused = refused.filter(|refused| refused.reason == INVALID_FLAGS)?;
+        let pod = member
+            .pod
+            .as_ref()
+            .filter(|pod| !needs_update(facts, &pod.template))?;
+        let refused = pod
+            .refused
+            .as_ref()
+            .filter(|refused| refused.reason == INVALID_FLAGS)?;
         Some((*number, refused))
     })?;
-    let member = facts.seen.names.member(number);
+    let member = facts.observed.names.member(number);
+
     let mut fields = ACCESS_FLAGS.iter();
     if let Some((_, field)) = fields.find(|(flag, _)| refused.message.contains(flag)) {
         let message = format!(
@@ -554,7 +593,7 @@ pub(super) fn invalid_flags(facts: &Facts<'_>) -> Option<ConditionReason> {
 /// that it refuses.
 pub(super) fn flags_location(facts: &Facts<'_>) -> String {
     let names: Vec<String> = facts
-        .seen
+        .observed
         .spec
         .etcd
         .extra_args
@@ -571,23 +610,25 @@ pub(super) fn flags_location(facts: &Facts<'_>) -> String {
 /// Reports a name in the fence or replace annotation that is not a member, and so has no effect. The replace annotation
 /// may keep the names of former members.
 pub(super) fn unknown_name_in_annotation(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let seen = facts.seen;
-    seen.list.as_ref()?;
+    let observed = facts.observed;
+    observed.member_list.as_ref()?;
     let is_wrong = |key: &str, name: &str| {
-        let number = seen.names.parse_member_name(name);
+        let number = observed.names.parse_member_name(name);
         number.is_none_or(|number| {
-            let was = key == REPLACE && number < seen.status.next_member;
-            !was && !seen.members.contains_key(&number) && facts.list_entry(number).is_none()
+            let is_former_member = key == REPLACE && number < observed.status.next_member;
+            !is_former_member
+                && !observed.members.contains_key(&number)
+                && facts.list_entry(number).is_none()
         })
     };
     let (key, name) = [FENCE, REPLACE].into_iter().find_map(|key| {
-        let mut names = seen.annotations.get(key)?.split(',').map(str::trim);
-        let wrong = names.find(|name| !name.is_empty() && is_wrong(key, name))?;
-        Some((key, wrong))
+        let mut names = observed.annotations.get(key)?.split(',').map(str::trim);
+        let unknown = names.find(|name| !name.is_empty() && is_wrong(key, name))?;
+        Some((key, unknown))
     })?;
     let message = format!(
         "the annotation {key} names {name:?}, which is not a member. Members are {}. Correct or remove the annotation",
-        facts.names_of(seen.members.keys().copied())
+        facts.names_of(observed.members.keys().copied())
     );
     Some(ConditionReason::new("NoSuchMember", message))
 }
@@ -595,29 +636,34 @@ pub(super) fn unknown_name_in_annotation(facts: &Facts<'_>) -> Option<ConditionR
 /// Reports a loss that no replacement can repair. No new operation begins meanwhile.
 pub(super) fn report_lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
     // A replacement needs a quorum.
-    if facts.seen.list.is_some() && facts.cluster_id.is_some() {
+    if facts.observed.member_list.is_some() && facts.cluster_id.is_some() {
         return None;
     }
-    let settled = facts.established_members();
-    if settled.len() > 1 && facts.cluster_id.is_some() {
+    let established = facts.established_members();
+    if established.len() > 1 && facts.cluster_id.is_some() {
         return lost_quorum(facts).or_else(|| missing_members(facts));
     }
-    let concerns = |number: &i64| settled.is_empty() || settled.contains(number);
-    let known = facts.seen.members.keys().filter(|number| concerns(number));
-    let gone: Vec<ConditionReason> = known
+
+    let concerns = |number: &i64| established.is_empty() || established.contains(number);
+    let known = facts
+        .observed
+        .members
+        .keys()
+        .filter(|number| concerns(number));
+    let losses: Vec<ConditionReason> = known
         .filter_map(|number| data_loss(facts, *number))
         .collect();
-    let Some(first) = gone.first() else {
+    let Some(first) = losses.first() else {
         return missing_members(facts);
     };
-    let what: Vec<&str> = gone
+    let causes: Vec<&str> = losses
         .iter()
-        .map(|because| because.message.as_str())
+        .map(|reason| reason.message.as_str())
         .collect();
     let message = format!(
         "{}. No other member has this data: restore the volume. If you do not need the data, delete the cluster with \
          its PVCs and create it again",
-        what.join("; ")
+        causes.join("; ")
     );
     Some(Verdict::stalled(first.reason, message))
 }

@@ -26,18 +26,21 @@ use crds::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 
-use super::{
-    Facts, Step, Verdict, deferred, hex, operation::saturating_add, origin::bootstrap_from, quorum,
-    record, stopped::scale_set, version::refuse_version, wal,
-};
 use crate::{
     access::restored::is_access_applied,
-    backup::{
-        Location, Progress, START_TIMEOUT, StagedMember, Step as BackupStep,
-        requests::{NO_BACKUP, Request},
+    archive::Location,
+    backup::{NO_BACKUP, Request, Step as BackupStep, retry_task},
+    names::Side,
+    observed::{
+        backups::{Progress, START_TIMEOUT, StagedMember},
+        member::ObservedMember,
     },
-    observe::MemberSeen,
-    pki::Side,
+    time::saturating_add,
+};
+
+use super::{
+    Facts, Step, Verdict, create::new_record, deferred, hex, origin::bootstrap_from, quorum,
+    stopped::scale_set, version::refuse_version, wal,
 };
 
 /// The reason on the PVCs of old members whose data are in a safety base.
@@ -58,7 +61,7 @@ pub(super) fn awaits_bootstrap(facts: &Facts<'_>) -> bool {
 /// Whether a restore keeps the cluster from serving.
 pub fn is_restoring(facts: &Facts<'_>) -> bool {
     let phase = facts
-        .seen
+        .observed
         .backups
         .staged
         .as_ref()
@@ -72,7 +75,8 @@ pub fn is_restoring(facts: &Facts<'_>) -> bool {
 
 /// The pod that the restore in progress waits for.
 pub(super) fn current_pod(facts: &Facts<'_>) -> Option<String> {
-    let (names, staged) = (&facts.seen.names, facts.seen.backups.staged.as_ref()?);
+    let names = &facts.observed.names;
+    let staged = facts.observed.backups.staged.as_ref()?;
     match staged.progress.phase {
         RestorePhase::BackingUp => Some(names.backup_pod(&format!("safety{}", staged.member))),
         RestorePhase::Restoring => Some(names.restore_pod(staged.member)),
@@ -83,16 +87,16 @@ pub(super) fn current_pod(facts: &Facts<'_>) -> Option<String> {
 /// The phases of a restore that run while the old cluster serves.
 pub(super) fn prepare_restore(facts: &Facts<'_>) -> Option<Verdict> {
     let restore = Restore::in_progress(facts);
-    if let Some(source) = bootstrap_from(facts).filter(|_| !facts.seen.spec.hibernated) {
+    if let Some(source) = bootstrap_from(facts).filter(|_| !facts.observed.spec.hibernated) {
         return refuse_version(facts)
             .or_else(|| Some(bootstrap(facts, source.attempt, restore.as_ref())));
     }
-    if facts.seen.backups.unreadable.is_some() {
+    if facts.observed.backups.unreadable.is_some() {
         return None;
     }
-    let own = restore.as_ref().and_then(Restore::prepare);
+    let next_step = restore.as_ref().and_then(Restore::prepare);
     let others = facts
-        .seen
+        .observed
         .backups
         .restores
         .iter()
@@ -103,7 +107,8 @@ pub(super) fn prepare_restore(facts: &Facts<'_>) -> Option<Verdict> {
                     .is_none_or(|restore| restore.request != Some(request))
         })
         .filter_map(|request| begin_or_refuse(facts, request, restore.as_ref()));
-    deferred::first_not_deferred(facts, own.into_iter().chain(others)).map(Verdict::without_reason)
+    deferred::first_not_deferred(facts, next_step.into_iter().chain(others))
+        .map(Verdict::without_reason)
 }
 
 /// The phases of a restore during which no other rule may decide.
@@ -117,9 +122,11 @@ pub(super) fn switch_to_restored_member(
         RestorePhase::Starting => restore.start_new_member(),
         RestorePhase::CuttingOver => {
             // These were about the old members.
-            (status.abandoned, status.reclaimed, status.halted) = (None, None, None);
+            status.abandoned = None;
+            status.reclaimed = None;
+            status.halted = None;
             if restore.progress().is_bootstrap {
-                let now = Time(facts.seen.now);
+                let now = Time(facts.observed.now);
                 status.created_from_backup_at.get_or_insert(now);
             }
             restore.await_access().unwrap_or_else(|| {
@@ -133,6 +140,7 @@ pub(super) fn switch_to_restored_member(
         ),
         _ => return None,
     };
+
     // If the restore fails, the operation is rediscovered, as after a lost status.
     status.operation = None;
     let report = restore.report(restore.progress().phase, &message);
@@ -144,14 +152,14 @@ pub(super) fn switch_to_restored_member(
 }
 
 fn bootstrap(facts: &Facts<'_>, attempt: String, restore: Option<&Restore<'_>>) -> Verdict {
-    let seen = facts.seen;
+    let observed = facts.observed;
     let step = match restore {
         Some(restore) => restore.prepare().unwrap_or(Step::Wait),
         None => begin(facts, attempt, None),
     };
-    let task = current_pod(facts).and_then(|pod| seen.backups.tasks.get(&pod));
-    let failed = task.and_then(|task| task.result::<Restored>(seen.now)?.err());
-    let refused = seen
+    let task = current_pod(facts).and_then(|pod| observed.backups.tasks.get(&pod));
+    let failed = task.and_then(|task| task.result::<Restored>(observed.now)?.err());
+    let refused = observed
         .deferred
         .get(step.name())
         .filter(|failed| failed.refused.is_some());
@@ -164,13 +172,13 @@ fn bootstrap(facts: &Facts<'_>, attempt: String, restore: Option<&Restore<'_>>) 
             ..Verdict::stalled("RestoreFailed", message)
         };
     }
-    let trouble = task
+    let problem = task
         .filter(|task| task.ended.is_none())
-        .and_then(|task| task.pod.trouble.as_deref());
+        .and_then(|task| task.pod.problem.as_deref());
     Verdict::working(
         step,
         "Restoring",
-        with_detail("restoring the first member from the backup", trouble),
+        with_detail("restoring the first member from the backup", problem),
     )
 }
 
@@ -182,7 +190,7 @@ fn with_detail(message: &str, detail: Option<&str>) -> String {
 }
 
 fn begin(facts: &Facts<'_>, id: String, request: Option<&EtcdRestore>) -> Step {
-    let member = facts.seen.status.next_member;
+    let member = facts.observed.status.next_member;
     let backs_up = request.is_some_and(|request| !request.spec.skip_safety_backup);
     let progress = Progress {
         request: id,
@@ -192,8 +200,8 @@ fn begin(facts: &Facts<'_>, id: String, request: Option<&EtcdRestore>) -> Step {
         } else {
             RestorePhase::Restoring
         },
-        since: facts.seen.now,
-        peer_url: facts.seen.names.peer_url(member),
+        since: facts.observed.now,
+        peer_url: facts.observed.names.peer_url(member),
         ..Progress::default()
     };
     BackupStep::BeginRestore(member, progress).into()
@@ -205,13 +213,15 @@ fn begin_or_refuse(
     request: &EtcdRestore,
     other: Option<&Restore<'_>>,
 ) -> Option<Step> {
-    let seen = facts.seen;
-    let created = request.creation_timestamp().map_or(seen.now, |time| time.0);
+    let observed = facts.observed;
+    let created = request
+        .creation_timestamp()
+        .map_or(observed.now, |time| time.0);
     let refusal = if !request.is_pending() {
         "the PVC of the restored member was deleted".to_owned()
-    } else if facts.cluster_id.is_none() || Some(created) <= seen.backups.created {
+    } else if facts.cluster_id.is_none() || Some(created) <= observed.backups.created {
         "the cluster did not exist yet: use spec.bootstrap.restore to create a cluster from a backup".to_owned()
-    } else if saturating_add(created, BEGIN_TIMEOUT) < seen.now {
+    } else if saturating_add(created, BEGIN_TIMEOUT) < observed.now {
         "the restore did not begin within an hour: create it again".to_owned()
     } else if let Some(other) = other {
         let other = other.request.filter(|other| other.is_open())?;
@@ -232,16 +242,16 @@ fn begin_or_refuse(
 
 /// Why a cluster cannot be restored in place now.
 fn find_obstacle(facts: &Facts<'_>) -> Option<String> {
-    let seen = facts.seen;
-    let recovers = seen
+    let observed = facts.observed;
+    let recovers = observed
         .status
         .operation
         .as_ref()
         .is_some_and(|operation| operation.r#type == OperationType::Recover);
     let obstacles = [
-        (seen.spec.backup.is_none(), NO_BACKUP),
+        (observed.spec.backup.is_none(), NO_BACKUP),
         (
-            seen.spec.hibernated,
+            observed.spec.hibernated,
             "the cluster is hibernated: set spec.hibernated to false first",
         ),
         (
@@ -252,7 +262,7 @@ fn find_obstacle(facts: &Facts<'_>) -> Option<String> {
     let found = obstacles.into_iter().find(|(holds, _)| *holds);
     found
         .map(|(_, message)| message.to_owned())
-        .or_else(|| seen.backups.missing_secret.clone())
+        .or_else(|| observed.backups.missing_secret.clone())
 }
 
 /// The moment that a request names.
@@ -260,7 +270,7 @@ fn requested_moment(facts: &Facts<'_>, request: &EtcdRestore) -> Result<Moment, 
     let Some(name) = &request.spec.backup else {
         return Ok(request.spec.to.clone().unwrap_or_default());
     };
-    let mut backups = facts.seen.backups.requests.iter();
+    let mut backups = facts.observed.backups.requests.iter();
     let backup = backups
         .find(|backup| backup.name_any() == *name && backup.phase() == BackupPhase::Completed);
     let status = backup
@@ -274,16 +284,16 @@ fn requested_moment(facts: &Facts<'_>, request: &EtcdRestore) -> Result<Moment, 
 }
 
 /// Deletes the StatefulSet of a member, then its record.
-fn delete_member_objects(member: i64, seen: &MemberSeen) -> Option<Step> {
-    match &seen.set {
+fn delete_member_objects(member: i64, observed_member: &ObservedMember) -> Option<Step> {
+    match &observed_member.set {
         Some(set) if set.deleting => Some(Step::Wait),
         Some(set) => Some(Step::DeleteSet {
             member,
-            set: set.target.clone(),
+            set: set.preconditions.clone(),
         }),
         None => Some(Step::DeleteRecord {
             member,
-            record: seen.record.as_ref()?.target.clone(),
+            record: observed_member.record.as_ref()?.preconditions.clone(),
         }),
     }
 }
@@ -298,7 +308,7 @@ struct Restore<'a> {
 
 impl<'a> Restore<'a> {
     fn in_progress(facts: &'a Facts<'a>) -> Option<Self> {
-        let backups = &facts.seen.backups;
+        let backups = &facts.observed.backups;
         let staged = backups.staged.as_ref()?;
         let is_over = staged.progress.phase == RestorePhase::Failed
             && staged.volume.deleting
@@ -318,51 +328,49 @@ impl<'a> Restore<'a> {
         &self.staged.progress
     }
 
-    fn member(&self) -> Option<&'a MemberSeen> {
-        self.facts.seen.members.get(&self.staged.member)
+    fn member(&self) -> Option<&'a ObservedMember> {
+        self.facts.observed.members.get(&self.staged.member)
     }
 
-    fn old_members(&self) -> impl Iterator<Item = (i64, &'a MemberSeen)> {
+    fn old_members(&self) -> impl Iterator<Item = (i64, &'a ObservedMember)> {
         let members = self
             .facts
-            .seen
+            .observed
             .members
             .iter()
-            .map(|(number, seen)| (*number, seen));
+            .map(|(number, member)| (*number, member));
         members.filter(|(number, _)| *number != self.staged.member)
     }
 
     fn advance(&self, phase: RestorePhase, change: impl FnOnce(&mut Progress)) -> Step {
         let mut progress = Progress {
             phase,
-            since: self.facts.seen.now,
+            since: self.facts.observed.now,
             ..self.progress().clone()
         };
         change(&mut progress);
         BackupStep::AdvanceRestore(
             self.staged.member,
-            self.staged.volume.target.clone(),
+            self.staged.volume.preconditions.clone(),
             Some(progress),
         )
         .into()
     }
 
-    fn fail_restore(&self, why: &str) -> Step {
+    fn fail_restore(&self, cause: &str) -> Step {
         self.advance(RestorePhase::Failed, |progress| {
-            progress.failure = format!("{why}. The cluster keeps its data")
+            progress.failure = format!("{cause}. The cluster keeps its data")
         })
     }
 
     /// Writes the status of the EtcdRestore, unless it is unchanged or final.
     fn report(&self, phase: RestorePhase, message: &str) -> Option<Step> {
-        let (request, progress) = (
-            self.request.filter(|request| request.is_open())?,
-            self.progress(),
-        );
+        let request = self.request.filter(|request| request.is_open())?;
+        let progress = self.progress();
         let status = Some(EtcdRestoreStatus {
             phase,
             message: message.to_owned(),
-            member: Some(self.facts.seen.names.member(self.staged.member)),
+            member: Some(self.facts.observed.names.member(self.staged.member)),
             revision: progress.restored.as_ref().map(|restored| restored.revision),
             previous_history: progress.saved_in.clone(),
         });
@@ -377,13 +385,15 @@ impl<'a> Restore<'a> {
 
     /// Fails the restore if it is no longer requested or possible.
     fn cancel(&self) -> Option<Step> {
-        let (facts, progress, volume) = (self.facts, self.progress(), &self.staged.volume);
-        let why = if volume.is_ending() {
+        let facts = self.facts;
+        let progress = self.progress();
+        let volume = &self.staged.volume;
+        let cause = if volume.is_lost_or_deleting() {
             "a PVC of the restored member was deleted".to_owned()
-        } else if progress.peer_url != facts.seen.names.peer_url(self.staged.member) {
+        } else if progress.peer_url != facts.observed.names.peer_url(self.staged.member) {
             "spec.tls.enabled changed during the restore".to_owned()
         } else if progress.is_bootstrap {
-            let is_wanted = !facts.seen.spec.hibernated
+            let is_wanted = !facts.observed.spec.hibernated
                 && bootstrap_from(facts).is_some_and(|source| source.attempt == progress.request);
             (!is_wanted).then(|| "the spec has changed".to_owned())?
         } else if self.request.is_none_or(|request| {
@@ -393,7 +403,7 @@ impl<'a> Restore<'a> {
         } else {
             find_obstacle(facts)?
         };
-        Some(self.fail_restore(&why))
+        Some(self.fail_restore(&cause))
     }
 
     /// The next step while the old members run.
@@ -409,7 +419,7 @@ impl<'a> Restore<'a> {
                 self.report(progress.phase, &progress.failure)
                     .or(Some(Step::DeleteVolume {
                         member: *member,
-                        volume: volume.target.clone(),
+                        volume: volume.preconditions.clone(),
                     }))
             }
             // A creation of the PVC that timed out can arrive after the number was given to another member.
@@ -422,11 +432,11 @@ impl<'a> Restore<'a> {
     }
 
     fn take_safety_base(&self) -> Option<Step> {
-        let seen = self.facts.seen;
-        let available = seen.status.condition(condition::AVAILABLE);
+        let observed = self.facts.observed;
+        let available = observed.status.condition(condition::AVAILABLE);
         let is_down = available.is_some_and(|available| {
             available.status != "True"
-                && saturating_add(available.last_transition_time.0, QUORUM_TIMEOUT) <= seen.now
+                && saturating_add(available.last_transition_time.0, QUORUM_TIMEOUT) <= observed.now
         });
         let pod = current_pod(self.facts)?;
         match self.task_result::<BaseInfo>(&pod) {
@@ -438,8 +448,8 @@ impl<'a> Restore<'a> {
                 "the safety backup failed: {error}. To restore without one, set skipSafetyBackup"
             ))),
             None => {
-                let start = seen
-                    .list
+                let start = observed
+                    .member_list
                     .as_ref()
                     .map(|_| BackupStep::StartBackup(pod.clone()));
                 self.await_task(&pod, start, "taking a base of the current data")
@@ -448,11 +458,12 @@ impl<'a> Restore<'a> {
     }
 
     fn fill_volume(&self) -> Option<Step> {
-        let (seen, member) = (self.facts.seen, self.staged.member);
+        let observed = self.facts.observed;
+        let member = self.staged.member;
         let pod = current_pod(self.facts)?;
         match (self.task_result::<Restored>(&pod), self.request) {
             (Some(Ok(_)), Some(_)) if !self.can_certify() => {
-                let host = seen.names.host(member);
+                let host = observed.names.host(member);
                 Some(self.fail_restore(&format!(
                     "there is no certificate for {host}: see the condition TLSReady and spec.tls"
                 )))
@@ -462,19 +473,20 @@ impl<'a> Restore<'a> {
             })),
             (Some(Err(error)), Some(_)) => Some(self.fail_restore(&error)),
             (Some(Err(_)), None) => {
-                let failed = seen.backups.tasks.get(&pod)?;
-                failed.retry(&pod, seen.now).map(Step::from)
+                let failed = observed.backups.tasks.get(&pod)?;
+                retry_task(failed, &pod, observed.now).map(Step::from)
             }
             (None, request) => {
                 let (from, to) = match request.map(|request| requested_moment(self.facts, request))
                 {
                     Some(Ok(to)) => (
-                        Location::of_backup(&seen.names, seen.spec.backup.as_ref()?),
+                        Location::of_backup(&observed.names, observed.spec.backup.as_ref()?),
                         to,
                     ),
                     Some(Err(error)) => return Some(self.fail_restore(&error)),
                     None => bootstrap_from(self.facts).map(|source| (source.from, source.to))?,
                 };
+
                 let keep_users = request.is_some_and(|request| request.spec.keep_users);
                 let message = format!("pod {pod} restores the data to a new volume");
                 // Only the creation: while the old members run, a restore never makes other rules wait.
@@ -498,30 +510,31 @@ impl<'a> Restore<'a> {
 
     fn task_result<T: serde::de::DeserializeOwned>(&self, pod: &str) -> Option<Result<T, String>> {
         self.facts
-            .seen
+            .observed
             .backups
             .tasks
             .get(pod)?
-            .result(self.facts.seen.now)
+            .result(self.facts.observed.now)
     }
 
     /// Starts the pod of this phase, and reports what blocks it.
     fn await_task(&self, pod: &str, start: Option<BackupStep>, message: &str) -> Option<Step> {
-        let (seen, progress) = (self.facts.seen, self.progress());
-        if let Some(task) = seen.backups.tasks.get(pod) {
+        let observed = self.facts.observed;
+        let progress = self.progress();
+        if let Some(task) = observed.backups.tasks.get(pod) {
             return self.report(
                 progress.phase,
-                &with_detail(message, task.pod.trouble.as_deref()),
+                &with_detail(message, task.pod.problem.as_deref()),
             );
         }
         let failed = start
             .as_ref()
-            .and_then(|start| seen.deferred.get(start.name()))
+            .and_then(|start| observed.deferred.get(start.name()))
             .map(|failed| &failed.message[..]);
         match failed {
             Some(error)
                 if self.request.is_some()
-                    && saturating_add(progress.since, START_TIMEOUT) < seen.now =>
+                    && saturating_add(progress.since, START_TIMEOUT) < observed.now =>
             {
                 Some(self.fail_restore(error))
             }
@@ -533,26 +546,31 @@ impl<'a> Restore<'a> {
 
     /// Whether the new member will get its certificates. This is checked while the old members still serve.
     fn can_certify(&self) -> bool {
-        let (seen, member) = (self.facts.seen, self.staged.member);
-        let mut given = seen
+        let observed = self.facts.observed;
+        let member = self.staged.member;
+        let mut external = observed
             .pki
-            .given
+            .external
             .values()
-            .filter_map(|given| given.certificate());
-        !seen.names.tls_mode().has_certificates()
+            .filter_map(|external| external.certificate());
+        !observed.names.tls_mode().has_certificates()
             || (Side::ALL
                 .iter()
-                .all(|side| seen.pki.can_certify(*side, member))
-                && given.all(|own| own.is_for(&seen.names.host(member))))
+                .all(|side| observed.pki.can_certify(*side, member))
+                && external.all(|certificate| certificate.is_for(&observed.names.host(member))))
     }
 
     /// Takes `step`, unless the restore is cancelled or the cluster has been stopped for too long.
     fn unless_overdue(&self, step: Step, message: String) -> (Step, String) {
         let overdue = self.request.and_then(|request| {
-            let limit = request.spec.max_downtime.as_deref().and_then(duration::of);
+            let limit = request
+                .spec
+                .max_downtime
+                .as_deref()
+                .and_then(duration::parse);
             let is_overdue =
                 saturating_add(self.progress().since, limit.unwrap_or(DEFAULT_MAX_DOWNTIME))
-                    < self.facts.seen.now;
+                    < self.facts.observed.now;
             is_overdue.then(|| self.fail_restore(&format!("maxDowntime passed while {message}")))
         });
         (self.cancel().or(overdue).unwrap_or(step), message)
@@ -561,29 +579,32 @@ impl<'a> Restore<'a> {
     fn stop_old_members(&self) -> (Step, String) {
         let facts = self.facts;
         // A sidecar would keep the volume attached.
-        let pod = facts.seen.names.restore_pod(self.staged.member);
+        let pod = facts.observed.names.restore_pod(self.staged.member);
         let task = facts
-            .seen
+            .observed
             .backups
             .tasks
             .get(&pod)
             .filter(|task| !task.pod.deleting);
-        let delete = task.map(|task| BackupStep::DeleteTask(pod, task.pod.target.clone()).into());
+        let delete =
+            task.map(|task| BackupStep::DeleteTask(pod, task.pod.preconditions.clone()).into());
         let stop = delete.or_else(|| {
             self.old_members()
-                .find_map(|(number, seen)| scale_set(number, seen, true))
+                .find_map(|(number, member)| scale_set(number, member, true))
         });
+
         let alive: Vec<i64> = self
             .old_members()
-            .filter(|(_, seen)| {
-                seen.pod.is_some() || seen.set.as_ref().is_some_and(|set| !set.idle)
+            .filter(|(_, member)| {
+                member.pod.is_some() || member.set.as_ref().is_some_and(|set| !set.idle)
             })
             .map(|(number, _)| number)
             .collect();
         let are_stuck = alive
             .iter()
             .all(|number| facts.stuck_terminating(*number, Duration::ZERO).is_some());
-        let voters = usize::try_from(facts.seen.status.replicas).unwrap_or_default();
+        let voters = usize::try_from(facts.observed.status.replicas).unwrap_or_default();
+
         let mut message = "stopping the old members".to_owned();
         let step = match stop {
             Some(step) => step,
@@ -605,11 +626,12 @@ impl<'a> Restore<'a> {
     }
 
     fn start_new_member(&self) -> (Step, String) {
-        let (facts, member) = (self.facts, self.staged.member);
-        let pod = self.member().and_then(|seen| seen.pod.as_ref());
+        let facts = self.facts;
+        let member = self.staged.member;
+        let pod = self.member().and_then(|member| member.pod.as_ref());
         let message = with_detail(
             "starting the restored member",
-            pod.and_then(|pod| pod.trouble.as_deref()),
+            pod.and_then(|pod| pod.problem.as_deref()),
         );
         let restored = self
             .progress()
@@ -620,7 +642,7 @@ impl<'a> Restore<'a> {
             && pod.is_some_and(|pod| pod.ready)
             && facts
                 .status_of(member)
-                .map(|answer| hex(answer.cluster_id))
+                .map(|response| hex(response.cluster_id))
                 .as_ref()
                 == restored;
         let step = match pod.and_then(|pod| pod.refused.as_ref()) {
@@ -636,9 +658,10 @@ impl<'a> Restore<'a> {
 
     /// The record says `run` from the start, so an empty volume never creates an empty cluster.
     fn create_member(&self) -> Option<Step> {
-        let (member, seen) = (self.staged.member, self.member()?);
-        if seen.record.is_none() {
-            let record = record(self.facts, member, Action::Run, None);
+        let member = self.staged.member;
+        let observed_member = self.member()?;
+        if observed_member.record.is_none() {
+            let record = new_record(self.facts, member, Action::Run, None);
             return Some(Step::WriteRecord {
                 member,
                 record,
@@ -646,65 +669,72 @@ impl<'a> Restore<'a> {
                 replaces: None,
             });
         }
-        (seen.set.is_none() && self.facts.has_certificates(member))
+        (observed_member.set.is_none() && self.facts.has_certificates(member))
             .then_some(Step::CreateSet(member))
     }
 
     /// The restored data may have users that were deleted since, and old passwords. The loop for users corrects them as
     /// soon as the status has the new cluster ID, and clients wait for that.
     fn await_access(&self) -> Option<(Step, String)> {
-        let seen = self.facts.seen;
-        let is_late = saturating_add(self.progress().since, ACCESS_TIMEOUT) < seen.now;
+        let observed = self.facts.observed;
+        let is_late = saturating_add(self.progress().since, ACCESS_TIMEOUT) < observed.now;
         let message = "applying users and roles to the restored data";
-        (!is_late && !is_access_applied(seen, self.facts.cluster_id.as_ref()))
+        (!is_late && !is_access_applied(observed, self.facts.cluster_id.as_ref()))
             .then(|| (Step::Wait, message.to_owned()))
     }
 
     fn cut_over(&self) -> Step {
-        let (seen, member) = (self.facts.seen, self.staged.member);
+        let observed = self.facts.observed;
+        let member = self.staged.member;
         // Only the pod, to end the downtime. The ordinary rules label its template next.
         let pod = self
             .member()
-            .and_then(|seen| seen.pod.as_ref())
+            .and_then(|member| member.pod.as_ref())
             .filter(|pod| !pod.serving && !pod.deleting);
         let serve = pod.map(|pod| Step::ServePod {
             member,
-            pod: pod.target.uid.clone(),
+            pod: pod.preconditions.uid.clone(),
         });
+
         // Without a safety base the old volumes may hold writes that are nowhere else: they are never deleted.
         let by = match self.progress().saved_in {
             Some(_) => RETIRED_BY_RESTORE,
             None => OperationType::Recover.name(),
         };
-        let retire = |(member, seen): (i64, &MemberSeen)| {
-            delete_member_objects(member, seen).or_else(|| {
+        let retire = |(member, observed_member): (i64, &ObservedMember)| {
+            delete_member_objects(member, observed_member).or_else(|| {
                 Some(Step::RetireVolume {
                     member,
-                    volume: seen.volume.as_ref()?.target.clone(),
+                    volume: observed_member.volume.as_ref()?.preconditions.clone(),
                     by,
                 })
             })
         };
+
         // A lost status is rebuilt from the IDs on all PVCs, which must agree.
-        let old = seen
+        let old = observed
             .retired
             .iter()
             .find(|(_, volume)| volume.cluster_id.is_some());
         let forget = old.map(|(number, volume)| {
-            BackupStep::ForgetClusterId(*number, volume.target.clone()).into()
+            BackupStep::ForgetClusterId(*number, volume.preconditions.clone()).into()
         });
+
         serve
             .or_else(|| self.old_members().find_map(retire))
             .or(forget)
             .or_else(|| {
-                let warnings = self.progress().warnings();
-                let warnings = warnings.map(|warnings| format!(". Warning: {warnings}"));
-                let warnings = warnings.unwrap_or_default();
+                let warnings = self
+                    .progress()
+                    .warnings()
+                    .map(|warnings| format!(". Warning: {warnings}"))
+                    .unwrap_or_default();
                 let message = format!("the cluster serves the restored data{warnings}");
                 self.report(RestorePhase::Completed, &message)
             })
             .unwrap_or_else(|| {
-                BackupStep::AdvanceRestore(member, self.staged.volume.target.clone(), None).into()
+                BackupStep::AdvanceRestore(member, self.staged.volume.preconditions.clone(), None)
+                    .into()
             })
     }
 }

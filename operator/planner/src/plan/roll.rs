@@ -14,17 +14,23 @@ use crds::{
 
 use crate::{
     desired::TemplateId,
+    message::ConditionReason,
     names::RESTART,
-    observe::{INVALID_FLAGS, MemberSeen, PodSeen, Set},
+    observed::{
+        member::{ObservedMember, ObservedStatefulSet},
+        pod::{INVALID_FLAGS, ObservedPod},
+    },
+    time::saturating_add,
 };
 
 use super::{
-    ConditionReason, Facts, Step, Verdict,
+    Facts, Step, Verdict,
     alarms::quota_too_small,
-    begin::is_blocked_by_anti_affinity,
     deferred,
-    leave::{dispensable_member, node_of, transfer_leadership},
-    operation::{new_operation, run_operation, saturating_add},
+    leadership::{node_of, transfer_leadership},
+    leave::dispensable_member,
+    operation::{new_operation, run_operation},
+    pod_problems::is_blocked_by_anti_affinity,
     quorum,
     storage::volume_mismatch,
     version,
@@ -55,14 +61,18 @@ pub enum UpdateState {
 }
 
 /// Whether a pod or pod template was created from an older spec, and so needs a rolling update.
-pub(super) fn needs_update(facts: &Facts<'_>, made: &TemplateId) -> bool {
-    let now = &facts.seen.template;
+pub(super) fn needs_update(facts: &Facts<'_>, template: &TemplateId) -> bool {
+    let desired = &facts.observed.template;
     // Removing the restart annotation causes no restart.
-    let restart = now.restart.is_some() && made.restart != now.restart;
-    let names = &facts.seen.names;
+    let restart = desired.restart.is_some() && template.restart != desired.restart;
+    let names = &facts.observed.names;
     // Changes that come only from a newer operator wait for the next restart or a maintenance window.
-    let older = facts.seen.maintenance.open == Some(true) && made.whole != now.whole;
-    made.spec != now.spec || restart || older || names.cover_of(made) != names.tls_mode()
+    let older =
+        facts.observed.maintenance.open == Some(true) && template.full_hash != desired.full_hash;
+    template.spec_hash != desired.spec_hash
+        || restart
+        || older
+        || template.effective_tls_mode(names) != names.tls_mode()
 }
 
 /// Like [`needs_update`], for a failed member. It also gets the changes of a newer operator: that costs no restart, and
@@ -71,111 +81,67 @@ pub(super) fn needs_update(facts: &Facts<'_>, made: &TemplateId) -> bool {
 fn needs_update_if_failed(
     facts: &Facts<'_>,
     number: i64,
-    seen: &MemberSeen,
-    made: &TemplateId,
+    member: &ObservedMember,
+    template: &TemplateId,
 ) -> bool {
-    let older = made.whole != facts.seen.template.whole;
-    needs_update(facts, made) || (older && !blocks_operator(facts, number, seen))
+    let older = template.full_hash != facts.observed.template.full_hash;
+    needs_update(facts, template) || (older && !blocks_operator(facts, number, member))
 }
 
 /// Members whose pod or pod template needs an update.
 fn outdated_members(facts: &Facts<'_>) -> Vec<i64> {
-    let members = facts.seen.members.iter().filter(|(number, seen)| {
-        let set = seen.set.as_ref().filter(|set| !set.deleting);
-        let pod = seen.pod.as_ref().filter(|pod| !pod.deleting);
-        let mut made = set
-            .map(|set| &set.made)
+    let members = facts.observed.members.iter().filter(|(number, member)| {
+        let set = member.set.as_ref().filter(|set| !set.deleting);
+        let pod = member.pod.as_ref().filter(|pod| !pod.deleting);
+        let mut template = set
+            .map(|set| &set.template)
             .into_iter()
-            .chain(pod.map(|pod| &pod.made));
-        !facts.is_removed(**number) && made.any(|made| needs_update(facts, made))
+            .chain(pod.map(|pod| &pod.template));
+        !facts.is_removed(**number) && template.any(|template| needs_update(facts, template))
     });
     members.map(|(number, _)| *number).collect()
 }
 
 /// Computes the state of the rolling update.
 pub fn update_state(facts: &Facts<'_>) -> UpdateState {
-    let seen = facts.seen;
-    if let Some(outlook) = version::version_wait(facts) {
-        return outlook;
+    let observed = facts.observed;
+    if let Some(state) = version::version_wait(facts) {
+        return state;
     }
-    if !seen.members.is_empty() && version::target_version(facts) != seen.version() {
+    if !observed.members.is_empty() && version::target_version(facts) != observed.version() {
         return waiting_state(
             "Updating",
             "updating the members to another version".to_owned(),
         );
     }
     let outdated = outdated_members(facts);
-    let names = facts.names_of(outdated.iter().copied());
+
     if outdated.is_empty() {
-        // Replacing volumes is an update too.
-        let moving: Vec<i64> = facts
-            .voter_numbers()
-            .filter(|number| volume_mismatch(facts, *number).is_some())
-            .collect();
-        if let Some(because) = hold_reason(facts, &moving) {
-            return UpdateState::Held(because);
-        }
-        let pods = seen.members.values().filter_map(|seen| seen.pod.as_ref());
-        let older = pods
-            .map(|pod| &pod.made)
-            .any(|made| made.whole != seen.template.whole);
-        return if older {
-            UpdateState::Pending
-        } else {
-            UpdateState::Current
-        };
+        return state_without_outdated_members(facts);
     }
-    if let Some(because) = halt_reason(facts, &outdated) {
-        return UpdateState::Halted(because);
+
+    if let Some(reason) = halt_reason(facts, &outdated) {
+        return UpdateState::Halted(reason);
     }
-    if let Some(because) = quota_too_small(facts) {
-        return UpdateState::Halted(because);
+    if let Some(reason) = quota_too_small(facts) {
+        return UpdateState::Halted(reason);
     }
-    if let Some(outlook) = deferred_update(facts, &outdated) {
-        return outlook;
+    if let Some(state) = deferred_update(facts, &outdated) {
+        return state;
     }
-    if let Some(because) = hold_reason(facts, &outdated) {
-        return UpdateState::Held(because);
+    if let Some(reason) = hold_reason(facts, &outdated) {
+        return UpdateState::Held(reason);
     }
-    if outdated
-        .iter()
-        .any(|number| !facts.has_certificates(*number))
-    {
-        return waiting_state(
-            "Updating",
-            format!("the update of {names} waits until all of them have certificates"),
-        );
-    }
+
+    let names = facts.names_of(outdated.iter().copied());
     let voters: Vec<i64> = facts.voter_numbers().collect();
-    if facts.has_corrupt_alarm() {
-        return waiting_state(
-            "Updating",
-            format!("the update of {names} waits until all members have the same data"),
-        );
+    if let Some(obstacle) = restart_obstacle(facts, &voters, &outdated) {
+        return waiting_state("Updating", format!("the update of {names} waits{obstacle}"));
     }
-    if facts.unknown_members().next().is_some() {
-        let message = "until etcd's member list has only members that the operator added";
-        return waiting_state("Updating", format!("the update of {names} waits {message}"));
+    if let Some(state) = canary_wait(facts, &voters, &outdated) {
+        return state;
     }
-    if let Some(unhealthy) = voters.iter().find(|number| !is_steady(facts, **number)) {
-        let unhealthy = seen.names.member(*unhealthy);
-        return waiting_state(
-            "Updating",
-            format!("the update of {names} waits: {unhealthy} is not healthy"),
-        );
-    }
-    let most = quorum(voters.len().max(facts.desired_voters()));
-    if voters.len() > 1 && voters.len() <= most || voters.len() < facts.desired_voters() {
-        return waiting_state(
-            "Updating",
-            format!(
-                "the update of {names} waits until the cluster keeps its quorum with one member down"
-            ),
-        );
-    }
-    if let Some(outlook) = canary_wait(facts, &voters, &outdated) {
-        return outlook;
-    }
+
     let reverted = reverted_members(facts, &voters, &outdated);
     let mut next = voters
         .into_iter()
@@ -197,14 +163,62 @@ pub fn update_state(facts: &Facts<'_>) -> UpdateState {
     }
 }
 
+/// The state while all pods have the current spec.
+fn state_without_outdated_members(facts: &Facts<'_>) -> UpdateState {
+    // Replacing volumes is an update too.
+    let mismatched: Vec<i64> = facts
+        .voter_numbers()
+        .filter(|number| volume_mismatch(facts, *number).is_some())
+        .collect();
+    if let Some(reason) = hold_reason(facts, &mismatched) {
+        return UpdateState::Held(reason);
+    }
+    let mut pods = facts
+        .observed
+        .members
+        .values()
+        .filter_map(|member| member.pod.as_ref());
+    if pods.any(|pod| pod.template.full_hash != facts.observed.template.full_hash) {
+        UpdateState::Pending
+    } else {
+        UpdateState::Current
+    }
+}
+
+/// Why no member can be restarted now. The text continues the message "the update of … waits".
+fn restart_obstacle(facts: &Facts<'_>, voters: &[i64], outdated: &[i64]) -> Option<String> {
+    if outdated
+        .iter()
+        .any(|number| !facts.has_certificates(*number))
+    {
+        return Some(" until all of them have certificates".to_owned());
+    }
+    if facts.has_corrupt_alarm() {
+        return Some(" until all members have the same data".to_owned());
+    }
+    if facts.unknown_members().next().is_some() {
+        let message = " until etcd's member list has only members that the operator added";
+        return Some(message.to_owned());
+    }
+    if let Some(unhealthy) = voters.iter().find(|number| !is_steady(facts, **number)) {
+        let unhealthy = facts.observed.names.member(*unhealthy);
+        return Some(format!(": {unhealthy} is not healthy"));
+    }
+
+    let needed = quorum(voters.len().max(facts.desired_voters()));
+    let has_no_spare = voters.len() > 1 && voters.len() <= needed;
+    (has_no_spare || voters.len() < facts.desired_voters())
+        .then(|| " until the cluster keeps its quorum with one member down".to_owned())
+}
+
 /// Whether the restart annotation requests a restart of one of these members.
 fn is_restart_requested(facts: &Facts<'_>, outdated: &[i64]) -> bool {
-    let asked = facts.seen.template.restart.as_ref();
+    let request = facts.observed.template.restart.as_ref();
     let mut pods = outdated
         .iter()
-        .filter_map(|number| facts.seen.members.get(number)?.pod.as_ref())
-        .map(|pod| pod.made.restart.as_ref());
-    asked.is_some() && pods.any(|made| made != asked)
+        .filter_map(|number| facts.observed.members.get(number)?.pod.as_ref())
+        .map(|pod| pod.template.restart.as_ref());
+    request.is_some() && pods.any(|template| template != request)
 }
 
 /// Why `spec.update` holds back the update of these members, if it does.
@@ -212,7 +226,8 @@ pub(super) fn hold_reason(facts: &Facts<'_>, members: &[i64]) -> Option<Conditio
     if members.is_empty() {
         return None;
     }
-    let (update, maintenance) = (&facts.seen.spec.update, &facts.seen.maintenance);
+    let update = &facts.observed.spec.update;
+    let maintenance = &facts.observed.maintenance;
     let names = facts.names_of(members.iter().copied());
     if update.paused {
         let message = format!("spec.update.paused is true: {names} are not updated");
@@ -235,13 +250,24 @@ fn waiting_state(reason: &'static str, message: String) -> UpdateState {
 /// Outdated members whose template is newer than that of an up-to-date voter: their change was reverted. The current
 /// spec has run all along, so it needs no canary.
 fn reverted_members(facts: &Facts<'_>, voters: &[i64], outdated: &[i64]) -> Vec<i64> {
-    let since = |number: &i64| Some(facts.seen.members.get(number)?.pod.as_ref()?.made_since);
+    let since = |number: &i64| {
+        Some(
+            facts
+                .observed
+                .members
+                .get(number)?
+                .pod
+                .as_ref()?
+                .template_updated_at,
+        )
+    };
     let done = voters.iter().filter(|number| !outdated.contains(number));
     let Some(first) = done.filter_map(since).min() else {
         return Vec::new();
     };
-    let outdated = outdated.iter().copied();
     outdated
+        .iter()
+        .copied()
         .filter(|number| since(number) > Some(first))
         .collect()
 }
@@ -252,14 +278,14 @@ fn canary_wait(facts: &Facts<'_>, voters: &[i64], outdated: &[i64]) -> Option<Up
     if !reverted_members(facts, voters, outdated).is_empty() {
         return None;
     }
-    let canary = &facts.seen.spec.update.canary;
+    let canary = &facts.observed.spec.update.canary;
     let done = voters.iter().filter(|number| !outdated.contains(number));
     let ready = done.filter_map(|number| {
-        let pod = facts.seen.members.get(number)?.pod.as_ref()?;
+        let pod = facts.observed.members.get(number)?.pod.as_ref()?;
         Some((pod.since?, *number))
     });
     let (since, first) = ready.min()?;
-    let member = facts.seen.names.member(first);
+    let member = facts.observed.names.member(first);
     if canary.pause_after_canary {
         let message = format!(
             "{member} is updated; the others follow when you set spec.update.canary.pauseAfterCanary to false"
@@ -270,7 +296,7 @@ fn canary_wait(facts: &Facts<'_>, voters: &[i64], outdated: &[i64]) -> Option<Up
         )));
     }
     let until = saturating_add(since, canary.soak_time());
-    (facts.seen.now < until).then(|| {
+    (facts.observed.now < until).then(|| {
         waiting_state(
             "CanarySoaking",
             format!("{member} is updated; the next member follows after {until}"),
@@ -280,15 +306,18 @@ fn canary_wait(facts: &Facts<'_>, voters: &[i64], outdated: &[i64]) -> Option<Up
 
 /// An updated voter that does not run, while other members are not updated yet. Failures of its volume or node do not
 /// count against the update.
-fn failed_after_update<'a>(facts: &Facts<'a>, outdated: &[i64]) -> Option<(i64, &'a MemberSeen)> {
+fn failed_after_update<'a>(
+    facts: &Facts<'a>,
+    outdated: &[i64],
+) -> Option<(i64, &'a ObservedMember)> {
     let members = facts
-        .seen
+        .observed
         .members
         .iter()
-        .map(|(number, seen)| (*number, seen));
-    let mut failed = members.filter(|(number, seen)| {
+        .map(|(number, member)| (*number, member));
+    let mut failed = members.filter(|(number, member)| {
         let stuck =
-            is_stuck(facts, *number, seen) && !has_volume_or_node_failure(facts, *number, seen);
+            is_stuck(facts, *number, member) && !has_volume_or_node_failure(facts, *number, member);
         stuck && !outdated.contains(number) && facts.is_voter(*number)
     });
     failed.next().filter(|_| !outdated.is_empty())
@@ -297,24 +326,25 @@ fn failed_after_update<'a>(facts: &Facts<'a>, outdated: &[i64]) -> Option<(i64, 
 /// The halt stored in the status, if it still applies. It covers a failed member that was removed, or is just
 /// restarting.
 fn stored_halt<'a>(facts: &Facts<'a>, outdated: &[i64]) -> Option<&'a Halted> {
-    let (halted, now) = (facts.seen.status.halted.as_ref()?, &facts.seen.template);
-    let restart_requested = now.restart.is_some() && now.restart != halted.restart;
+    let halted = facts.observed.status.halted.as_ref()?;
+    let desired = &facts.observed.template;
+    let restart_requested = desired.restart.is_some() && desired.restart != halted.restart;
     let mut updated = facts
         .voter_numbers()
         .filter(|number| !outdated.contains(number));
-    let over = outdated.is_empty() || updated.any(|number| is_steady(facts, number));
-    (halted.spec_hash == now.spec && !restart_requested && !over).then_some(halted)
+    let is_over = outdated.is_empty() || updated.any(|number| is_steady(facts, number));
+    (halted.spec_hash == desired.spec_hash && !restart_requested && !is_over).then_some(halted)
 }
 
 /// Stores in the status which update a member failed with. A scale-in removes that member first, and the next member
 /// would then get the same update.
 pub(super) fn record_halt(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     let outdated = outdated_members(facts);
-    let now = &facts.seen.template;
+    let desired = &facts.observed.template;
     let halted = failed_after_update(facts, &outdated).map(|(number, _)| Halted {
-        member: facts.seen.names.member(number),
-        spec_hash: now.spec.clone(),
-        restart: now.restart.clone(),
+        member: facts.observed.names.member(number),
+        spec_hash: desired.spec_hash.clone(),
+        restart: desired.restart.clone(),
     });
     status.halted = halted.or_else(|| stored_halt(facts, &outdated).cloned());
 }
@@ -329,22 +359,22 @@ fn halt_reason(facts: &Facts<'_>, outdated: &[i64]) -> Option<ConditionReason> {
         );
         return Some(ConditionReason::new("UpdateHalted", message));
     };
-    let trouble = failed
+    let problem = failed
         .pod
         .as_ref()
-        .and_then(|pod| pod.trouble.clone())
+        .and_then(|pod| pod.problem.clone())
         .or_else(|| pod_creation_failure(facts, number, failed))
         .unwrap_or_else(|| "its pod is not ready".to_owned());
-    let wrong = if blocks_operator(facts, number, failed) {
+    let symptom = if blocks_operator(facts, number, failed) {
         "does not answer the operator although its pod is ready".to_owned()
     } else {
-        format!("does not run: {trouble}")
+        format!("does not run: {problem}")
     };
-    let member = facts.seen.names.member(number);
+    let member = facts.observed.names.member(number);
     Some(ConditionReason::new(
         "UpdateHalted",
         format!(
-            "member {member} is updated, but {wrong}, so the others are not updated. Correct the spec or revert the \
+            "member {member} is updated, but {symptom}, so the others are not updated. Correct the spec or revert the \
              change: {member} is then updated at once"
         ),
     ))
@@ -352,7 +382,7 @@ fn halt_reason(facts: &Facts<'_>, outdated: &[i64]) -> Option<ConditionReason> {
 
 /// Reports a failed update of a StatefulSet until it is retried.
 fn deferred_update(facts: &Facts<'_>, outdated: &[i64]) -> Option<UpdateState> {
-    let member = |number: &i64| Some((*number, facts.seen.members.get(number)?.set.as_ref()?));
+    let member = |number: &i64| Some((*number, facts.observed.members.get(number)?.set.as_ref()?));
     let (number, set) = outdated.iter().find_map(member)?;
     let verdict = deferred::report_deferred(facts, &update_set(number, set))?;
     let halted = verdict.stalled.map(UpdateState::Halted);
@@ -360,31 +390,42 @@ fn deferred_update(facts: &Facts<'_>, outdated: &[i64]) -> Option<UpdateState> {
 }
 
 /// The step that updates a member's StatefulSet to the current spec.
-fn update_set(member: i64, set: &Set) -> Step {
+fn update_set(member: i64, set: &ObservedStatefulSet) -> Step {
     Step::ReplaceSet {
         member,
-        set: set.target.clone(),
+        set: set.preconditions.clone(),
     }
 }
 
 /// Whether a member is ready, healthy and caught up.
 fn is_steady(facts: &Facts<'_>, number: i64) -> bool {
-    let seen = facts.seen.members.get(&number);
-    let pod = seen.and_then(|seen| seen.pod.as_ref());
+    let member = facts.observed.members.get(&number);
+    let pod = member.and_then(|member| member.pod.as_ref());
     let ready = pod.is_some_and(|pod| pod.ready && !pod.deleting);
     ready && facts.is_healthy(number) && facts.has_recent_log(number)
 }
 
 /// A member's pod, if it is not ready and the member is unhealthy.
-fn unready_pod<'a>(facts: &Facts<'_>, number: i64, seen: &'a MemberSeen) -> Option<&'a PodSeen> {
-    let pod = seen.pod.as_ref().filter(|pod| !pod.deleting && !pod.ready);
+fn unready_pod<'a>(
+    facts: &Facts<'_>,
+    number: i64,
+    member: &'a ObservedMember,
+) -> Option<&'a ObservedPod> {
+    let pod = member
+        .pod
+        .as_ref()
+        .filter(|pod| !pod.deleting && !pod.ready);
     pod.filter(|_| !facts.is_healthy(number))
 }
 
 /// A message if Kubernetes creates no pod for a member: the API server accepted its StatefulSet, but refuses the pod.
-pub fn pod_creation_failure(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> Option<String> {
-    let late = saturating_add(seen.pod_missing_since?, FAILURE_TIMEOUT) < facts.seen.now;
-    let names = &facts.seen.names;
+pub fn pod_creation_failure(
+    facts: &Facts<'_>,
+    number: i64,
+    member: &ObservedMember,
+) -> Option<String> {
+    let late = saturating_add(member.pod_missing_since?, FAILURE_TIMEOUT) < facts.observed.now;
+    let names = &facts.observed.names;
     late.then(|| {
         format!(
             "Kubernetes creates no pod for it. A ResourceQuota or an admission rule may forbid it, or its \
@@ -397,83 +438,87 @@ pub fn pod_creation_failure(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -
 
 /// Whether a member's pod is ready but has long not responded to the operator. A flag, or a label that a NetworkPolicy
 /// selects, can block only the operator.
-pub fn blocks_operator(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> bool {
-    let pod = seen.pod.as_ref().filter(|pod| pod.ready && !pod.deleting);
+pub fn blocks_operator(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
+    let pod = member.pod.as_ref().filter(|pod| pod.ready && !pod.deleting);
     let ready = pod.and_then(|pod| pod.since);
     let last = facts.last_status(number);
     let down = last.and_then(|last| last.down_since.as_ref());
     let since = ready.zip(down).map(|(ready, down)| ready.max(down.0));
-    let late = since.is_some_and(|since| saturating_add(since, READY_TIMEOUT) < facts.seen.now);
+    let late = since.is_some_and(|since| saturating_add(since, READY_TIMEOUT) < facts.observed.now);
     late && !facts.is_responding(number)
 }
 
 /// Whether a member that blocks only the operator may be restarted: the others keep a quorum, and the spec allows it.
 fn may_restart(facts: &Facts<'_>, number: i64) -> bool {
-    let enough = match facts.seen.list {
+    let enough = match facts.observed.member_list {
         Some(_) => facts.can_pause(number),
-        None => facts.seen.members.len() == 1,
+        None => facts.observed.members.len() == 1,
     };
     enough && hold_reason(facts, &[number]).is_none()
 }
 
 /// Whether a member will not recover by itself: it refuses to start, has long been unready, gets no pod, or blocks the
 /// operator.
-fn is_stuck(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> bool {
-    let idles = unready_pod(facts, number, seen).is_some_and(|pod| {
+fn is_stuck(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
+    let is_unready_too_long = unready_pod(facts, number, member).is_some_and(|pod| {
         // An unscheduled pod may be waiting for a node that is being added.
-        let patience = if pod.trouble.is_some() && pod.node.is_some() {
+        let timeout = if pod.problem.is_some() && pod.node.is_some() {
             FAILURE_TIMEOUT
         } else {
             READY_TIMEOUT
         };
-        let until = pod.since.map(|since| saturating_add(since, patience));
-        pod.refused.is_some() || until.is_some_and(|until| until < facts.seen.now)
+        let until = pod.since.map(|since| saturating_add(since, timeout));
+        pod.refused.is_some() || until.is_some_and(|until| until < facts.observed.now)
     });
-    idles
-        || blocks_operator(facts, number, seen)
-        || pod_creation_failure(facts, number, seen).is_some()
+    is_unready_too_long
+        || blocks_operator(facts, number, member)
+        || pod_creation_failure(facts, number, member).is_some()
 }
 
 /// Whether a member fails with its current pod, possibly only for now.
-fn is_failing(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> bool {
-    let in_trouble = unready_pod(facts, number, seen).is_some_and(|pod| pod.trouble.is_some());
-    in_trouble || is_stuck(facts, number, seen)
+fn is_failing(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
+    let in_trouble = unready_pod(facts, number, member).is_some_and(|pod| pod.problem.is_some());
+    in_trouble || is_stuck(facts, number, member)
 }
 
 /// Whether a member's volume or node keeps it from running, whatever its pod template is.
-fn has_volume_or_node_failure(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> bool {
-    let refused = seen.pod.as_ref().and_then(|pod| pod.refused.as_ref());
-    let by_its_data = refused.is_some_and(|refused| refused.reason != INVALID_FLAGS);
-    let away = facts.unreachable_reason(number).is_some() || is_drained(facts, number, seen);
-    by_its_data || facts.has_lost_data(number) || away
+fn has_volume_or_node_failure(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
+    let refused = member.pod.as_ref().and_then(|pod| pod.refused.as_ref());
+    let refuses_data = refused.is_some_and(|refused| refused.reason != INVALID_FLAGS);
+    let is_unreachable =
+        facts.unreachable_reason(number).is_some() || is_drained(facts, number, member);
+    refuses_data || facts.has_lost_data(number) || is_unreachable
 }
 
 /// Whether a pod is unscheduled while its last node is cordoned. Its volume may be bound to that node, or every other
 /// node may have a member.
-fn is_drained(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> bool {
+fn is_drained(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
     let last = facts
         .last_status(number)
         .and_then(|last| last.node.as_ref());
-    let node = last.and_then(|node| facts.seen.nodes.get(node));
-    let pod = seen.pod.as_ref().filter(|pod| pod.node.is_none());
+    let node = last.and_then(|node| facts.observed.nodes.get(node));
+    let pod = member.pod.as_ref().filter(|pod| pod.node.is_none());
     pod.is_some() && node.is_some_and(|node| node.cordoned)
 }
 
 /// Whether the spec holds back the update of a member that only waits for its drained node. Otherwise draining node
 /// after node would bypass the pause or the canary.
-fn is_held(facts: &Facts<'_>, number: i64, seen: &MemberSeen, outdated: &[i64]) -> bool {
+fn is_held(facts: &Facts<'_>, number: i64, member: &ObservedMember, outdated: &[i64]) -> bool {
     let held = || {
         hold_reason(facts, &[number]).is_some()
             || canary_wait(facts, &facts.established_members(), outdated).is_some()
     };
-    is_drained(facts, number, seen) && held()
+    is_drained(facts, number, member) && held()
 }
 
 /// Whether Kubernetes cannot reach a member's node. The member may still serve there. Without permission to read nodes,
 /// the pod's status shows it.
-pub(super) fn is_node_unreachable(facts: &Facts<'_>, number: i64, seen: &MemberSeen) -> bool {
-    let unheard = seen.pod.as_ref().is_some_and(|pod| pod.unheard);
-    unheard || node_of(facts, number).is_some_and(|node| !node.ready)
+pub(super) fn is_node_unreachable(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
+    let was_ready = member
+        .pod
+        .as_ref()
+        .is_some_and(|pod| pod.was_ready_before_node_loss);
+    was_ready || node_of(facts, number).is_some_and(|node| !node.ready)
 }
 
 /// Updates a failed member to the current spec at once. That may fix it, and costs no availability. It needs no quorum.
@@ -481,50 +526,60 @@ pub(super) fn update_failed_members(
     facts: &Facts<'_>,
     status: &mut EtcdClusterStatus,
 ) -> Option<Verdict> {
-    let seen = facts.seen;
-    if seen.spec.update.paused || quota_too_small(facts).is_some() {
+    let observed = facts.observed;
+    if observed.spec.update.paused || quota_too_small(facts).is_some() {
         return None;
     }
+
     let leaving = dispensable_member(facts, status);
-    let members = seen
+    let members = observed
         .members
         .iter()
         .filter(|(number, _)| Some(**number) != leaving && !facts.is_removed(**number));
-    let is_updated = |number: i64, seen: &MemberSeen| {
-        let set = seen.set.as_ref();
-        let pod = seen.pod.as_ref().filter(|pod| !pod.deleting);
-        let current = |made| !needs_update_if_failed(facts, number, seen, made);
-        set.is_some_and(|set| current(&set.made)) && pod.is_none_or(|pod| current(&pod.made))
+    let is_updated = |number: i64, member: &ObservedMember| {
+        let set = member.set.as_ref();
+        let pod = member.pod.as_ref().filter(|pod| !pod.deleting);
+        let current = |template| !needs_update_if_failed(facts, number, member, template);
+        set.is_some_and(|set| current(&set.template))
+            && pod.is_none_or(|pod| current(&pod.template))
     };
-    let holds_data = |seen: &MemberSeen| {
-        seen.bootstrap_record()
+    let holds_data = |member: &ObservedMember| {
+        member
+            .bootstrap_record()
             .is_some_and(|record| record.action == Action::Run)
     };
+
     // Update one at a time, or a wrong spec would stop all members: the last updated one must respond first. Members
     // without data are not waited for.
-    let tried = members.clone().any(|(number, seen)| {
-        let runs = seen.set.as_ref().is_some_and(|set| !set.stopped);
-        let awaited = runs && !has_volume_or_node_failure(facts, *number, seen);
-        awaited && is_updated(*number, seen) && holds_data(seen) && !facts.is_responding(*number)
+    let awaits_last_update = members.clone().any(|(number, member)| {
+        let runs = member.set.as_ref().is_some_and(|set| !set.stopped);
+        let awaited = runs && !has_volume_or_node_failure(facts, *number, member);
+        awaited
+            && is_updated(*number, member)
+            && holds_data(member)
+            && !facts.is_responding(*number)
     });
     let outdated = outdated_members(facts);
-    let tried = tried || stored_halt(facts, &outdated).is_some();
-    let failing = members.filter(|(number, seen)| {
+    let awaits_last_update = awaits_last_update || stored_halt(facts, &outdated).is_some();
+
+    let failing = members.filter(|(number, member)| {
         facts.has_certificates(**number)
-            && !is_node_unreachable(facts, **number, seen)
-            && !is_updated(**number, seen)
-            && is_failing(facts, **number, seen)
-            && (!blocks_operator(facts, **number, seen) || may_restart(facts, **number))
-            && !(tried && holds_data(seen))
-            && !is_held(facts, **number, seen, &outdated)
+            && !is_node_unreachable(facts, **number, member)
+            && !is_updated(**number, member)
+            && is_failing(facts, **number, member)
+            && (!blocks_operator(facts, **number, member) || may_restart(facts, **number))
+            && !(awaits_last_update && holds_data(member))
+            && !is_held(facts, **number, member, &outdated)
     });
-    let mut steps = failing.filter_map(|(number, seen)| {
-        let set = seen.set.as_ref().filter(|set| !set.deleting)?;
-        if needs_update_if_failed(facts, *number, seen, &set.made) {
+
+    let mut steps = failing.filter_map(|(number, observed_member)| {
+        let set = observed_member.set.as_ref().filter(|set| !set.deleting)?;
+        if needs_update_if_failed(facts, *number, observed_member, &set.template) {
             return Some((number, update_set(*number, set)));
         }
-        let (member, pod) = (*number, seen.pod.as_ref()?);
-        let target = pod.target.clone();
+        let member = *number;
+        let pod = observed_member.pod.as_ref()?;
+        let target = pod.preconditions.clone();
         // During the bootstrap no client uses the pod, and the PodDisruptionBudget already counts all future members.
         let step = if pod.ready && facts.cluster_id.is_some() {
             Step::EvictPod {
@@ -539,8 +594,9 @@ pub(super) fn update_failed_members(
         };
         Some((number, step))
     });
+
     let (number, step) = steps.find(|(_, step)| !deferred::is_deferred(facts, step.name()))?;
-    let member = seen.names.member(*number);
+    let member = observed.names.member(*number);
     let message = format!("{member}: it does not run; starting it with the current spec");
     Some(Verdict::working(step, "Updating", message))
 }
@@ -550,7 +606,12 @@ pub(super) fn update_member(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -
     let UpdateState::Next(number) = update_state(facts) else {
         return None;
     };
-    status.operation = Some(new_operation(facts.seen, OperationType::Roll, number, None));
+    status.operation = Some(new_operation(
+        facts.observed,
+        OperationType::Roll,
+        number,
+        None,
+    ));
     let verdict = run_operation(facts, status);
     if verdict.is_none() {
         status.operation = None;
@@ -566,8 +627,8 @@ pub(super) fn update_crowding_members(
 ) -> Option<Verdict> {
     let operation = status.operation.as_ref();
     let rolls = operation.is_some_and(|operation| operation.r#type == OperationType::Roll);
-    let required = facts.seen.spec.pod.has_required_anti_affinity();
-    let mut members = facts.seen.members.keys();
+    let required = facts.observed.spec.pod.has_required_anti_affinity();
+    let mut members = facts.observed.members.keys();
     if rolls || required || !members.any(|number| is_blocked_by_anti_affinity(facts, *number)) {
         return None;
     }
@@ -576,30 +637,35 @@ pub(super) fn update_crowding_members(
 
 /// Whether a restart is still needed. It is cancelled when this member or another one needs a repair.
 pub(super) fn is_needed(facts: &Facts<'_>, number: i64) -> bool {
-    let gone = facts.seen.list.is_some() && !facts.is_voter(number);
-    let gone = gone || facts.has_corrupt_alarm();
-    let Some(seen) = facts.seen.members.get(&number).filter(|_| !gone) else {
+    let is_cancelled = facts.observed.member_list.is_some() && !facts.is_voter(number);
+    let is_cancelled = is_cancelled || facts.has_corrupt_alarm();
+    let Some(member) = facts
+        .observed
+        .members
+        .get(&number)
+        .filter(|_| !is_cancelled)
+    else {
         return false;
     };
-    if seen.set.as_ref().is_some_and(|set| set.stopped) {
+    if member.set.as_ref().is_some_and(|set| set.stopped) {
         return false;
     }
     // The template can be outdated while the pod is not, if a spec change was reverted.
-    let set = seen.set.as_ref().map(|set| &set.made);
-    let pod = seen.pod.as_ref().filter(|pod| !pod.deleting);
-    let mut made = set.into_iter().chain(pod.map(|pod| &pod.made));
-    if made.any(|made| needs_update(facts, made)) {
+    let set = member.set.as_ref().map(|set| &set.template);
+    let pod = member.pod.as_ref().filter(|pod| !pod.deleting);
+    let mut template = set.into_iter().chain(pod.map(|pod| &pod.template));
+    if template.any(|template| needs_update(facts, template)) {
         matches!(update_state(facts), UpdateState::Next(_))
     } else {
-        !is_stuck(facts, number, seen)
+        !is_stuck(facts, number, member)
     }
 }
 
 /// The next step of a member's restart; `None` when it is healthy again.
 pub(super) fn restart_member(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
     let number = operation.member;
-    let seen = facts.seen.members.get(&number)?;
-    let member = facts.seen.names.member(number);
+    let observed_member = facts.observed.members.get(&number)?;
+    let member = facts.observed.names.member(number);
     let working = |step, message: &str| {
         Some(Verdict::working(
             step,
@@ -607,33 +673,41 @@ pub(super) fn restart_member(facts: &Facts<'_>, operation: &Operation) -> Option
             format!("{member}: {message}"),
         ))
     };
+
     // Update the StatefulSet first, whatever terminates the pod. Changes that come only from a newer operator are no
     // reason to update it.
-    let set = seen.set.as_ref()?;
-    let pod = seen.pod.as_ref().filter(|pod| !pod.deleting);
-    let mut made = pod.map(|pod| &pod.made).into_iter().chain([&set.made]);
-    if set.made != facts.seen.template && made.any(|made| needs_update(facts, made)) {
+    let set = observed_member.set.as_ref()?;
+    let pod = observed_member.pod.as_ref().filter(|pod| !pod.deleting);
+    let mut template = pod
+        .map(|pod| &pod.template)
+        .into_iter()
+        .chain([&set.template]);
+    if set.template != facts.observed.template
+        && template.any(|template| needs_update(facts, template))
+    {
         return working(update_set(number, set), "updating its StatefulSet");
     }
+
     let Some(pod) = pod else {
         return working(Step::Wait, "waiting for its new pod");
     };
-    if !needs_update(facts, &pod.made) {
+    if !needs_update(facts, &pod.template) {
         return if is_steady(facts, number) {
             None
         } else {
             working(Step::Wait, "waiting until it runs again and has caught up")
         };
     }
+
     if facts.is_leader(number) && facts.voters.len() > 1 {
-        return match transfer_leadership(facts, number, seen) {
+        return match transfer_leadership(facts, number, observed_member) {
             Some(step) => working(step, "transferring leadership"),
             None => working(Step::Wait, "waiting for a member that can become leader"),
         };
     }
     let step = Step::EvictPod {
         member: number,
-        pod: pod.target.clone(),
+        pod: pod.preconditions.clone(),
     };
     working(step, "evicting its pod to restart it")
 }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use contract::Record;
 
-use crate::{backup, common::Relabel, etcd::Alarm, observe::Target, pki};
+use crate::{backup, common::Relabel, etcd::Alarm, metadata::ObjectVersion, pki};
 
 /// One effect, or none.
 #[derive(Clone, Debug, PartialEq)]
@@ -18,7 +18,7 @@ pub enum Step {
     /// Update the NetworkPolicy to its desired state.
     ApplyNetworkPolicy,
     /// Delete the NetworkPolicy, because the spec disables it.
-    DeleteNetworkPolicy(Target),
+    DeleteNetworkPolicy(ObjectVersion),
     /// Create the client Service.
     CreateClientService,
     /// Update the client Service to its desired state.
@@ -28,7 +28,7 @@ pub enum Step {
     /// Update the PodDisruptionBudget to this `minAvailable`.
     ApplyBudget(i32),
     /// Delete the PodDisruptionBudget: a single member or a hibernated cluster has none.
-    DeleteBudget(Target),
+    DeleteBudget(ObjectVersion),
     /// Create a member's bootstrap record with the action `hold`.
     Hold(i64),
     /// Create a member's PVC.
@@ -44,7 +44,7 @@ pub enum Step {
         /// UID of the PVC that the record is valid for.
         volume_uid: Option<String>,
         /// The record that is replaced; `None` when it is gone.
-        replaces: Option<Target>,
+        replaces: Option<ObjectVersion>,
     },
     /// Annotate a pod, so that its kubelet refreshes the mounted bootstrap record at once.
     Announce {
@@ -62,7 +62,7 @@ pub enum Step {
         /// The cluster UID that is stored in the data on the volume.
         identity: String,
         /// The PVC.
-        volume: Target,
+        volume: ObjectVersion,
     },
     /// Annotate a member's PVC with the cluster ID and the TLS mode of its ports.
     NoteCluster {
@@ -71,14 +71,14 @@ pub enum Step {
         /// The etcd cluster ID.
         cluster_id: String,
         /// The PVC.
-        volume: Target,
+        volume: ObjectVersion,
     },
     /// Add the label that the client Service selects to a member's pod template.
     ServeSet {
         /// The member.
         member: i64,
         /// The StatefulSet.
-        set: Target,
+        set: ObjectVersion,
     },
     /// Add a pod to the client Service.
     ServePod {
@@ -92,7 +92,7 @@ pub enum Step {
         /// The member.
         member: i64,
         /// The StatefulSet.
-        set: Target,
+        set: ObjectVersion,
     },
     /// Remove a pod from the client Service.
     UnservePod {
@@ -153,14 +153,14 @@ pub enum Step {
         /// The member.
         member: i64,
         /// The StatefulSet.
-        set: Target,
+        set: ObjectVersion,
     },
     /// Mark the PVC of a removed member as retired.
     RetireVolume {
         /// The member.
         member: i64,
         /// The PVC.
-        volume: Target,
+        volume: ObjectVersion,
         /// Why it is retired, usually the operation's type. This determines how long it is kept.
         by: &'static str,
     },
@@ -169,42 +169,42 @@ pub enum Step {
         /// The member.
         member: i64,
         /// The record.
-        record: Target,
+        record: ObjectVersion,
     },
     /// Delete a PVC and its data. The PVC is retired, still Pending, or that of a failed restore.
     DeleteVolume {
         /// The member.
         member: i64,
         /// The PVC.
-        volume: Target,
+        volume: ObjectVersion,
     },
     /// Update a member's StatefulSet, so that its next pod has the current spec.
     ReplaceSet {
         /// The member.
         member: i64,
         /// The StatefulSet.
-        set: Target,
+        set: ObjectVersion,
     },
     /// Evict a serving pod, if the PodDisruptionBudget allows it. Its StatefulSet creates the next one.
     EvictPod {
         /// The member.
         member: i64,
         /// The pod.
-        pod: Target,
+        pod: ObjectVersion,
     },
     /// Delete a pod that does not serve. The PodDisruptionBudget would block an eviction without protecting anything.
     DeletePod {
         /// The member.
         member: i64,
         /// The pod.
-        pod: Target,
+        pod: ObjectVersion,
     },
     /// Scale a member's StatefulSet to zero or back to one.
     ScaleSet {
         /// The member.
         member: i64,
         /// The StatefulSet.
-        set: Target,
+        set: ObjectVersion,
         /// Whether to scale to zero.
         stopped: bool,
     },
@@ -213,7 +213,7 @@ pub enum Step {
         /// The member.
         member: i64,
         /// The PVC.
-        volume: Target,
+        volume: ObjectVersion,
     },
     /// Add or remove the owner reference of a PVC.
     OwnVolume {
@@ -222,7 +222,7 @@ pub enum Step {
         /// Whether the PVC is deleted with the cluster.
         owned: bool,
         /// The PVC.
-        volume: Target,
+        volume: ObjectVersion,
     },
     /// A step for the WAL PVC of this member.
     Wal(i64, WalStep),
@@ -244,11 +244,11 @@ pub enum WalStep {
     /// Create it, owned by the data PVC with this UID.
     Create(String),
     /// Give it the cluster's labels, and the data PVC with this UID as its owner.
-    Adopt(String, Target),
+    Adopt(String, ObjectVersion),
     /// Expand it.
-    Grow(Target),
+    Grow(ObjectVersion),
     /// Delete it while it is Pending.
-    Delete(Target),
+    Delete(ObjectVersion),
 }
 
 impl From<backup::Step> for Step {

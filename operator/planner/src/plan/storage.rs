@@ -1,21 +1,17 @@
 //! PVCs: their owner references, size and StorageClass.
 //!
 //! A PVC is expanded while its member runs, if its StorageClass allows that. For a smaller size or another StorageClass
-//! the member is replaced (see `repair.rs`). A PVC that is still Pending is recreated (see `begin.rs`).
+//! the member is replaced (see `repair.rs`). A PVC that is still Pending is recreated (see `create.rs`).
 
 use std::time::Duration;
 
-use crds::{cluster::RetainPolicy, quantity};
-
 use contract::room::Transfer;
+use crds::{cluster::RetainPolicy, quantity};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use crate::observe::Volume;
+use crate::{message::ConditionReason, observed::member::Volume, time::saturating_add};
 
-use super::{
-    ConditionReason, Facts, Step, Verdict, WalStep, alarms::quota_too_small, deferred,
-    operation::saturating_add, wal,
-};
+use super::{Facts, Step, Verdict, WalStep, alarms::quota_too_small, deferred, wal};
 
 /// How long a volume expansion may take before it is reported as stalled.
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -37,7 +33,8 @@ impl<'a> Claim<'a> {
         member: i64,
         data: &'a Volume,
     ) -> impl Iterator<Item = Self> + use<'a> {
-        let (names, storage) = (&facts.seen.names, &facts.seen.spec.storage);
+        let names = &facts.observed.names;
+        let storage = &facts.observed.spec.storage;
         let wal = data.wal_volume().map(|volume| {
             let spec = storage.wal.clone().unwrap_or_default();
             Self {
@@ -68,12 +65,14 @@ impl<'a> Claim<'a> {
     /// cannot be provisioned.
     pub fn needs_recreation(&self) -> bool {
         let volume = self.volume;
-        volume.pending && (volume.named != self.class || volume.asked != self.desired_bytes())
+        volume.pending
+            && (volume.spec_class != self.class || volume.requested_bytes != self.desired_bytes())
     }
 
     /// The step that deletes it.
     pub fn delete_step(&self) -> Step {
-        let (member, volume) = (self.member, self.volume.target.clone());
+        let member = self.member;
+        let volume = self.volume.preconditions.clone();
         if self.is_wal {
             Step::Wal(member, WalStep::Delete(volume))
         } else {
@@ -83,11 +82,12 @@ impl<'a> Claim<'a> {
 
     /// The step that expands it to its size in the spec, if that is due and possible.
     fn expand_step(&self, facts: &Facts<'_>) -> Option<Step> {
-        let is_wanted = !self.is_wal || facts.seen.spec.storage.wal.is_some();
+        let is_wanted = !self.is_wal || facts.observed.spec.storage.wal.is_some();
         let is_used = is_wanted && !self.volume.pending && !self.volume.deleting;
         let is_small = self.volume.bytes() < self.desired_bytes();
         (is_used && is_small && can_grow(facts, self.volume)).then(|| {
-            let (member, volume) = (self.member, self.volume.target.clone());
+            let member = self.member;
+            let volume = self.volume.preconditions.clone();
             if self.is_wal {
                 Step::Wal(member, WalStep::Grow(volume))
             } else {
@@ -98,11 +98,12 @@ impl<'a> Claim<'a> {
 
     /// Why it must be replaced to match the spec, if it must.
     fn replacement_reason(&self, facts: &Facts<'_>) -> Option<String> {
-        let (pvc, size) = (&self.name, &self.size.0);
+        let pvc = &self.name;
+        let size = &self.size.0;
         let class = self.volume.class.as_deref().unwrap_or_default();
-        if let Some(wanted) = self.class.as_ref().filter(|wanted| *wanted != class) {
+        if let Some(desired) = self.class.as_ref().filter(|desired| *desired != class) {
             return Some(format!(
-                "the PVC {pvc} has the StorageClass '{class}', but the spec sets '{wanted}'"
+                "the PVC {pvc} has the StorageClass '{class}', but the spec sets '{desired}'"
             ));
         }
         let is_reduced = is_size_reduced(self.volume, self.desired_bytes());
@@ -112,8 +113,9 @@ impl<'a> Claim<'a> {
                 "the PVC {pvc} is larger than spec.storage.{field} ({size})"
             ));
         }
-        let stuck = self.volume.bytes() < self.desired_bytes() && !can_grow(facts, self.volume);
-        stuck.then(|| {
+        let cannot_expand =
+            self.volume.bytes() < self.desired_bytes() && !can_grow(facts, self.volume);
+        cannot_expand.then(|| {
             format!(
                 "the PVC {pvc} is smaller than {size}, and its StorageClass '{class}' does not allow volume expansion"
             )
@@ -122,33 +124,34 @@ impl<'a> Claim<'a> {
 }
 
 fn desired_bytes(facts: &Facts<'_>) -> u64 {
-    quantity::bytes(&facts.seen.spec.storage.size).unwrap_or_default()
+    quantity::bytes(&facts.observed.spec.storage.size).unwrap_or_default()
 }
 
 /// All PVCs that are not terminating, including retired ones.
 fn all_volumes<'a>(facts: &Facts<'a>) -> impl Iterator<Item = (i64, &'a Volume)> {
-    let seen = facts.seen;
-    let members = seen.members.iter();
-    let used = members.filter_map(|(member, seen)| Some((*member, seen.volume.as_ref()?)));
-    let retired = seen.retired.iter();
+    let observed = facts.observed;
+    let members = observed.members.iter();
+    let used = members
+        .filter_map(|(member, observed_member)| Some((*member, observed_member.volume.as_ref()?)));
+    let retired = observed.retired.iter();
     let all = used.chain(retired.map(|(member, volume)| (*member, volume)));
     all.filter(|(_, volume)| !volume.deleting)
 }
 
 /// Steps that make the PVCs' owner references match `spec.storage.retain.onDelete`.
 fn owner_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
-    let owned = facts.seen.spec.storage.retain.on_delete == RetainPolicy::Delete;
-    let theirs = all_volumes(facts).filter(move |(_, volume)| volume.owned != owned);
-    theirs.map(move |(member, volume)| Step::OwnVolume {
+    let owned = facts.observed.spec.storage.retain.on_delete == RetainPolicy::Delete;
+    let mismatched = all_volumes(facts).filter(move |(_, volume)| volume.owned != owned);
+    mismatched.map(move |(member, volume)| Step::OwnVolume {
         member,
         owned,
-        volume: volume.target.clone(),
+        volume: volume.preconditions.clone(),
     })
 }
 
 /// Steps for PVCs that would be deleted with the cluster although the spec retains them.
 pub(super) fn retention_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
-    let kept = facts.seen.spec.storage.retain.on_delete == RetainPolicy::Retain;
+    let kept = facts.observed.spec.storage.retain.on_delete == RetainPolicy::Retain;
     owner_steps(facts).filter(move |_| kept)
 }
 
@@ -193,8 +196,8 @@ fn owner_verdict(step: Step) -> Option<Verdict> {
 pub(super) fn grow_volumes(facts: &Facts<'_>) -> Option<Verdict> {
     let step = deferred::first_not_deferred(facts, expansion_steps(facts))?;
     let pvc = match step {
-        Step::GrowVolume { member, .. } => facts.seen.names.member(member),
-        Step::Wal(member, _) => facts.seen.names.wal_volume(member),
+        Step::GrowVolume { member, .. } => facts.observed.names.member(member),
+        Step::Wal(member, _) => facts.observed.names.wal_volume(member),
         _ => return None,
     };
     let message = format!("expanding the PVC {pvc}");
@@ -217,7 +220,7 @@ fn volume_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
         let message = format!(
             "spec.storage.size is {}, but the members' databases need at least {}, so no volume is made smaller. \
              Increase it, or delete keys and defragment the members first",
-            facts.seen.spec.storage.size.0,
+            facts.observed.spec.storage.size.0,
             quantity::format_rounded(needed_bytes(facts))
         );
         ConditionReason::new("StorageTooSmall", message)
@@ -225,41 +228,45 @@ fn volume_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
 }
 
 fn volume_of<'a>(facts: &Facts<'a>, number: i64) -> Option<&'a Volume> {
-    facts.seen.members.get(&number)?.volume.as_ref()
+    facts.observed.members.get(&number)?.volume.as_ref()
 }
 
 fn can_grow(facts: &Facts<'_>, volume: &Volume) -> bool {
     let class = volume.class.as_deref().unwrap_or_default();
     // Without permission to read StorageClasses, try the expansion and let the API server decide.
-    let grows = facts.seen.classes.get(class).copied();
-    grows.unwrap_or(!facts.seen.settings.everywhere)
+    facts
+        .observed
+        .expandable_classes
+        .get(class)
+        .copied()
+        .unwrap_or(!facts.observed.settings.watches_all_namespaces)
 }
 
 /// Reports a volume that is still smaller than its PVC requests. The API server accepts an expansion even if no driver
 /// performs it.
 pub(super) fn stalled_resize(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let members = facts.seen.members.iter();
-    let volumes = members.filter_map(|(number, seen)| Some((*number, seen.volume.as_ref()?)));
+    let members = facts.observed.members.iter();
+    let volumes = members.filter_map(|(number, member)| Some((*number, member.volume.as_ref()?)));
     let mut claims = volumes.flat_map(|(number, volume)| Claim::of_member(facts, number, volume));
     let Claim {
         name: pvc, volume, ..
     } = claims.find(|Claim { volume, .. }| {
         let small = volume
             .capacity
-            .is_some_and(|capacity| capacity < volume.asked);
-        let asked = volume
-            .grown
+            .is_some_and(|capacity| capacity < volume.requested_bytes);
+        let deadline = volume
+            .expanded_at
             .map(|grown| saturating_add(grown, RESIZE_TIMEOUT));
-        small && asked.is_some_and(|until| until <= facts.seen.now)
+        small && deadline.is_some_and(|until| until <= facts.observed.now)
     })?;
-    let why = volume.resizing.as_deref();
+    let cause = volume.resizing.as_deref();
     let message = format!(
         "the resize of PVC {pvc} to {} stalled; its volume still has {}: {}. See 'kubectl -n {} describe pvc \
          {pvc}'",
-        quantity::format_rounded(volume.asked),
+        quantity::format_rounded(volume.requested_bytes),
         quantity::format_rounded(volume.capacity?),
-        why.unwrap_or("no reason is reported"),
-        facts.seen.names.namespace,
+        cause.unwrap_or("no reason is reported"),
+        facts.observed.names.namespace,
     );
     Some(ConditionReason::new("DiskNotGrown", message))
 }
@@ -282,7 +289,7 @@ fn snapshot_transfer(facts: &Facts<'_>) -> Transfer {
     let mut answers = facts
         .voter_numbers()
         .filter_map(|voter| facts.status_of(voter));
-    if answers.all(|answer| answer.snapshot_room.is_some()) {
+    if answers.all(|response| response.snapshot_room.is_some()) {
         Transfer::EngineFiles
     } else {
         Transfer::Database
@@ -298,7 +305,7 @@ pub(super) fn snapshot_does_not_fit(facts: &Facts<'_>) -> Option<ConditionReason
     let message = format!(
         "the volume of {} has less free space than the {} that a snapshot of another member needs, so the member could \
          not catch up after an outage. Set spec.storage.size to at least {}",
-        facts.seen.names.member(number),
+        facts.observed.names.member(number),
         quantity::format_rounded(room.needed),
         quantity::format_rounded(needed_bytes(facts)),
     );

@@ -9,10 +9,13 @@
 
 use crds::{EtcdClusterStatus, status::TlsChange};
 
-use crate::{names::CLIENTS_MOVED, pki::TlsMode};
+use crate::{
+    message::ConditionReason,
+    names::{CLIENTS_MOVED, TlsMode},
+};
 
 use super::{
-    ConditionReason, Facts, Step, Verdict,
+    Facts, Step, Verdict,
     certificates::{have_all_reloaded, tls_modes},
 };
 
@@ -23,53 +26,67 @@ fn annotation_value(secure: bool) -> &'static str {
 
 /// The annotation value from before the current change, as long as the annotation still has it.
 pub(super) fn stale_confirmation(facts: &Facts<'_>) -> Option<String> {
-    let confirmed = facts.seen.annotations.get(CLIENTS_MOVED);
-    let confirmed = confirmed.filter(|confirmed| {
-        [true, false]
-            .map(annotation_value)
-            .contains(&confirmed.as_str())
-    });
-    let asks = matches!(
+    let confirmed = facts
+        .observed
+        .annotations
+        .get(CLIENTS_MOVED)
+        .filter(|confirmed| {
+            [true, false]
+                .map(annotation_value)
+                .contains(&confirmed.as_str())
+        });
+    let needs_confirmation = matches!(
         current_stage(facts),
         Some(TlsChange::Preparing | TlsChange::ChangingOver)
     );
-    let latched = facts.seen.status.tls.as_ref().filter(|_| asks);
-    let is_old = latched.is_none_or(|latched| latched.clients_said.as_ref() == confirmed);
+    let stored = facts
+        .observed
+        .status
+        .tls
+        .as_ref()
+        .filter(|_| needs_confirmation);
+    let is_old = stored.is_none_or(|stored| stored.clients_said.as_ref() == confirmed);
     confirmed.filter(|_| is_old).cloned()
 }
 
 /// Whether the spec enables TLS. If the field is unset, the current mode is kept.
 fn is_tls_desired(facts: &Facts<'_>) -> bool {
     facts
-        .seen
+        .observed
         .spec
         .tls
         .enabled
-        .unwrap_or(facts.seen.names.secure)
+        .unwrap_or(facts.observed.names.secure)
 }
 
 /// Whether any TLS Secret or the CA bundle is left.
 fn has_tls_objects(facts: &Facts<'_>) -> bool {
-    let pki = &facts.seen.pki;
+    let pki = &facts.observed.pki;
     let authorities = pki.client.is_some() || pki.peer.is_some();
-    authorities || pki.clients.is_some() || pki.trust.is_some() || !pki.members.is_empty()
+    authorities
+        || pki.client_secret.is_some()
+        || pki.ca_bundles.is_some()
+        || !pki.members.is_empty()
 }
 
 /// The stage of the current change, also after the status was lost.
 pub(super) fn current_stage(facts: &Facts<'_>) -> Option<TlsChange> {
-    let names = &facts.seen.names;
-    match &facts.seen.status.tls {
-        Some(latched) => latched.change,
-        None if names.both => Some(TlsChange::ChangingOver),
+    let names = &facts.observed.names;
+    match &facts.observed.status.tls {
+        Some(stored) => stored.change,
+        None if names.accepts_tls_and_plaintext => Some(TlsChange::ChangingOver),
         None => (!names.secure && has_tls_objects(facts)).then_some(TlsChange::Finishing),
     }
 }
 
 /// Whether all pods and pod templates have this TLS mode.
-fn all_have_mode(facts: &Facts<'_>, cover: TlsMode) -> bool {
-    let names = &facts.seen.names;
-    let mut members = facts.seen.members.values();
-    members.all(|seen| tls_modes(names, seen).all(|own| own == cover))
+fn all_have_mode(facts: &Facts<'_>, tls_mode: TlsMode) -> bool {
+    let names = &facts.observed.names;
+    facts
+        .observed
+        .members
+        .values()
+        .all(|member| tls_modes(names, member).all(|actual| actual == tls_mode))
 }
 
 /// The next step of enabling or disabling TLS. No operation is in progress.
@@ -78,62 +95,67 @@ pub(super) fn plan_tls_change(
     status: &mut EtcdClusterStatus,
 ) -> Option<Verdict> {
     facts.cluster_id.as_ref()?;
-    let names = &facts.seen.names;
-    let asked = is_tls_desired(facts);
+    let names = &facts.observed.names;
+    let is_desired = is_tls_desired(facts);
     let state = status.tls.as_mut()?;
-    let goes_on = |message: &str| Some(Verdict::working(Step::Wait, "ChangingTLS", message));
-    if names.secure != asked {
+    let in_progress = |message: &str| Some(Verdict::working(Step::Wait, "ChangingTLS", message));
+
+    if names.secure != is_desired {
         // With authentication but no TLS, members would refuse the operator, which could not even revert the change.
-        if !asked && facts.seen.authenticates != Some(false) {
+        if !is_desired && facts.observed.is_auth_enabled != Some(false) {
             return None;
         }
         if state.change != Some(TlsChange::Preparing) {
             state.change = Some(TlsChange::Preparing);
-            return goes_on("restarting members to accept connections with and without TLS");
+            return in_progress("restarting members to accept connections with and without TLS");
         }
-        let there = |number: i64| facts.seen.members.contains_key(&number);
-        let all = facts.listed_numbers().all(there);
+        let exists = |number: i64| facts.observed.members.contains_key(&number);
+        let all_exist = facts.listed_numbers().all(exists);
         // Disabling TLS does not need valid certificates.
-        let ready = !asked || have_all_reloaded(facts);
-        if all && ready && all_have_mode(facts, TlsMode::Both) {
-            state.enabled = asked;
+        let ready = !is_desired || have_all_reloaded(facts);
+        if all_exist && ready && all_have_mode(facts, TlsMode::Both) {
+            state.enabled = is_desired;
             state.change = Some(TlsChange::ChangingOver);
-            return goes_on(
+            return in_progress(
                 "all members accept connections with and without TLS: switching the peer URLs and client endpoints",
             );
         }
         return None;
     }
+
     let stage = state.change?;
-    if !names.both {
+    if !names.accepts_tls_and_plaintext {
         if all_have_mode(facts, names.tls_mode()) && (names.secure || !has_tls_objects(facts)) {
             state.change = None;
-            return goes_on("all members accept only what the spec sets");
+            return in_progress("all members accept only what the spec sets");
         }
         return None;
     }
+
     if let Some(step) = update_peer_url(facts) {
         let message = "updating the members' peer URLs";
         return Some(Verdict::working(step, "ChangingTLS", message));
     }
-    let confirmed = facts.seen.annotations.get(CLIENTS_MOVED);
+
+    let confirmed = facts.observed.annotations.get(CLIENTS_MOVED);
     let is_new = confirmed != state.clients_said.as_ref();
-    let free = is_new && confirmed.map(String::as_str) == Some(annotation_value(asked));
+    let is_confirmed =
+        is_new && confirmed.map(String::as_str) == Some(annotation_value(is_desired));
     // A change that was reverted while preparing never changed the client endpoints, so it needs no confirmation.
-    if facts.all_voters_healthy() && (free || stage == TlsChange::Preparing) {
+    if facts.all_voters_healthy() && (is_confirmed || stage == TlsChange::Preparing) {
         state.change = Some(TlsChange::Finishing);
-        return goes_on("restarting members to accept only what the spec sets");
+        return in_progress("restarting members to accept only what the spec sets");
     }
     None
 }
 
 /// Updates the next peer URL in etcd's member list that differs from the desired one.
 fn update_peer_url(facts: &Facts<'_>) -> Option<Step> {
-    let names = &facts.seen.names;
+    let names = &facts.observed.names;
     let listed = facts.voters.iter().chain(&facts.learners);
     let mut other = listed.filter_map(|entry| {
         let member = facts.member_number(entry)?;
-        let known = entry.peer_urls == [names.called_url(member)];
+        let known = entry.peer_urls == [names.desired_peer_url(member)];
         (!known).then_some(Step::MoveMember {
             member,
             id: entry.id,
@@ -150,8 +172,8 @@ fn update_peer_url(facts: &Facts<'_>) -> Option<Step> {
 /// Reports that authentication locks the operator out, or would without TLS: only its client certificate identifies it
 /// as root.
 pub fn authentication_lockout(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let secure = facts.seen.names.secure;
-    let mut members = facts.seen.members.keys();
+    let secure = facts.observed.names.secure;
+    let mut members = facts.observed.members.keys();
     let is_refused = members.any(|number| facts.refuses_operator(*number));
     let message = if is_refused && secure {
         "authentication is enabled, and members refuse the operator: its certificate names no user. The \
@@ -160,7 +182,7 @@ pub fn authentication_lockout(facts: &Facts<'_>) -> Option<ConditionReason> {
         "authentication is enabled, and members refuse the operator, which has no user without TLS. Clients are \
          served, but the operator cannot repair or change the cluster. Disable authentication ('etcdctl auth \
          disable'), set spec.tls.enabled to true, and enable authentication again when status.tls.enabled is true"
-    } else if facts.seen.authenticates == Some(true) {
+    } else if facts.observed.is_auth_enabled == Some(true) {
         "authentication is enabled, and without TLS members would refuse the operator, so TLS stays enabled. Set \
          spec.tls.enabled to true, or disable authentication ('etcdctl auth disable')"
     } else {
@@ -176,22 +198,23 @@ pub(super) fn progress(facts: &Facts<'_>) -> Option<ConditionReason> {
     } else {
         ("with TLS", "without TLS")
     };
+
     let message = match current_stage(facts)? {
         TlsChange::Preparing => format!(
             "restarting members one by one to accept connections with and without TLS; clients still connect {old}"
         ),
         TlsChange::ChangingOver => {
-            let word = annotation_value(is_tls_desired(facts));
-            let old_answer = match stale_confirmation(facts) {
-                Some(confirmed) if confirmed == word => {
+            let value = annotation_value(is_tls_desired(facts));
+            let stale_hint = match stale_confirmation(facts) {
+                Some(confirmed) if confirmed == value => {
                     ". The existing annotation is older than this change and is ignored: remove it first"
                 }
                 _ => "",
             };
             let message = format!(
                 "members accept connections with and without TLS. Change all clients to the endpoints in the status, \
-                 {new}. Then annotate the cluster with {CLIENTS_MOVED}={word}: after that, connections {old} are \
-                 refused{old_answer}"
+                 {new}. Then annotate the cluster with {CLIENTS_MOVED}={value}: after that, connections {old} are \
+                 refused{stale_hint}"
             );
             return Some(ConditionReason::new("ClientsChangeOver", message));
         }

@@ -4,16 +4,17 @@
 //! member is replaced. The data PVC owns the WAL PVC, so Kubernetes keeps and deletes the two together, and the rules
 //! for retention know only the data PVC. A member that loses either has lost its data.
 
-use crate::observe::{Volume, Wal};
+use crate::observed::member::{Volume, Wal};
 
 use super::{Facts, Step, WalStep};
 
 /// The step that is due before a pod can first mount a new member's volumes, if any.
 pub(super) fn create_volume(member: i64, data: &Volume) -> Option<Step> {
     match data.wal.as_ref()? {
-        Wal::Missing if !data.deleting => {
-            Some(Step::Wal(member, WalStep::Create(data.target.uid.clone())))
-        }
+        Wal::Missing if !data.deleting => Some(Step::Wal(
+            member,
+            WalStep::Create(data.preconditions.uid.clone()),
+        )),
         Wal::Present(wal) if !wal.deleting => None,
         // The next PVC needs the same name.
         Wal::Missing | Wal::Stale | Wal::Present(_) => Some(Step::Wait),
@@ -28,15 +29,15 @@ pub(super) fn adoption_steps<'a>(
         let wal = data
             .wal_volume()
             .filter(|wal| !wal.owned && !wal.deleting)?;
-        let step = WalStep::Adopt(data.target.uid.clone(), wal.target.clone());
+        let step = WalStep::Adopt(data.preconditions.uid.clone(), wal.preconditions.clone());
         Some(Step::Wal(member, step))
     })
 }
 
 /// Why a member must be replaced to get or lose a WAL PVC, if it must.
 pub(super) fn layout_mismatch(facts: &Facts<'_>, number: i64, data: &Volume) -> Option<String> {
-    let member = facts.seen.names.member(number);
-    match (&data.wal, &facts.seen.spec.storage.wal) {
+    let member = facts.observed.names.member(number);
+    match (&data.wal, &facts.observed.spec.storage.wal) {
         (None, Some(_)) => Some(format!(
             "{member} has no PVC for its WAL, but spec.storage.wal is set"
         )),

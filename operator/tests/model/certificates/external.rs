@@ -15,11 +15,10 @@ use k8s_openapi::{
     ByteString,
     api::core::v1::{ConfigMap, LocalObjectReference, Secret},
 };
-use operator::{
-    pki::{
-        Certificate, Issuer, Side,
-        issue::{self, LEAF_LIFE, Use},
-    },
+use mtls::issue::{self, Use};
+use planner::{
+    names::Side,
+    pki::{Certificate, Issuer, LEAF_LIFE},
     plan::plan,
 };
 use serde_json::json;
@@ -47,7 +46,7 @@ fn give_for(run: &Run, issuer: &Issuer, name: &str, hosts: &[&str], life: Signed
 fn store(world: &mut World, issuer: &Issuer, name: &str, hosts: &[&str], life: SignedDuration) {
     let now = Timestamp::now();
     let hosts = hosts.iter().map(|&host| host.to_owned()).collect();
-    let minted = issuer.sign("root", &hosts, Use::Member, now, life);
+    let minted = issue::sign(&issuer, "root", &hosts, Use::Member, now, life);
     let minted = minted.unwrap();
     let files = [
         ("tls.crt", minted.certificate),

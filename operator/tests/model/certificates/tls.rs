@@ -1,9 +1,9 @@
 //! Enabling and disabling TLS on a running cluster.
 
 use crds::status::{TlsChange, condition};
-use operator::{
+use planner::{
     names::CLIENTS_MOVED,
-    observe::Observed,
+    observed::Observed,
     pki::PresentedCertificates,
     plan::{Plan, plan},
 };
@@ -268,8 +268,8 @@ fn a_planner_that_ignores_the_ca_bundles_of_members_is_caught() {
         for number in numbers {
             let shown = seen.pki.expected_certificates(number);
             if let Some(pod) = seen.pki.pods.get_mut(&number) {
-                pod.noted = shown.as_ref().map(PresentedCertificates::to_string);
-                pod.shown = shown;
+                pod.confirmed = shown.as_ref().map(PresentedCertificates::to_string);
+                pod.presented = shown;
             }
         }
         plan(&seen)

@@ -6,7 +6,7 @@ use contract::{
     Identity,
     backup::{BaseInfo, Gap, Problem, Report, Restored},
 };
-use operator::{
+use planner::{
     etcd::Member,
     names::{ARCHIVER_COMPONENT, COMPONENT, RESTORE, SERVING, TASK_COMPONENT},
 };

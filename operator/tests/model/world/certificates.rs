@@ -7,16 +7,15 @@ use std::{
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use operator::{
-    Error,
-    names::{CLIENTS_TRUST, LEAKED_CA},
-    pki::{
-        Certificate, Port, PresentedCertificates, Side, Trust,
-        connect::ConnectionSettings,
-        issue::{CertificateRequest, IssuedCertificate, issue_certificate},
-    },
+use mtls::{
+    connect::ConnectionSettings,
+    issue::{CertificateRequest, IssuedCertificate, issue_certificate},
 };
 use parking_lot::Mutex;
+use planner::{
+    names::{CLIENTS_TRUST, LEAKED_CA, Side},
+    pki::{CaBundles, Certificate, Port, PresentedCertificates},
+};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 
@@ -30,7 +29,7 @@ pub struct Files {
     pub leaves: BTreeMap<Side, Certificate>,
     /// The names of the trusted CAs.
     pub believed: BTreeMap<Side, BTreeSet<String>>,
-    trust: Trust,
+    trust: CaBundles,
 }
 
 /// All CAs that were ever stored.
@@ -80,7 +79,7 @@ impl Mints {
         &self,
         order: CertificateRequest<'_>,
         now: Timestamp,
-    ) -> Result<IssuedCertificate, Error> {
+    ) -> Result<IssuedCertificate, mtls::issue::IssueError> {
         let mut made = self.0.lock();
         match made.entry(format!("{now} {order:?}")) {
             Entry::Occupied(made) => Ok(made.get().clone()),
@@ -159,14 +158,16 @@ impl World {
             let found = Certificate::read(&text(&secret, &format!("{}.crt", side.leaf())));
             Some((side, found.into_iter().next()?))
         };
-        let trust = Trust {
+        let trust = CaBundles {
             client: bundles[Side::Client.bundle_file()].clone(),
             peer: bundles[Side::Peer.bundle_file()].clone(),
-            ..Trust::default()
+            ..CaBundles::default()
         };
         Ok(Some(Files {
             leaves: Side::ALL.into_iter().filter_map(leaf).collect(),
-            believed: Side::ALL.map(|side| (side, names(trust.of(side)))).into(),
+            believed: Side::ALL
+                .map(|side| (side, names(trust.for_side(side))))
+                .into(),
             trust,
         }))
     }
@@ -248,7 +249,7 @@ impl World {
         let keyless = authority.is_none_or(|authority| text(&authority, "tls.key").is_empty());
         // Users that provide certificates or enable TLS must update their clients, as the docs describe.
         self.books.hurried |= hurries.contains(&true) || keyless || client.secret_ref.is_some();
-        let grace = crds::duration::of(&client.bundle_grace).unwrap();
+        let grace = crds::duration::parse(&client.bundle_grace).unwrap();
         let current = |until: &Option<Timestamp>| until.is_none_or(|until| now < until + grace);
         let mut copies = self.books.copies.iter().filter(|(_, until)| current(until));
         let cut_off = copies.find(|(trusted, _)| !shown.is_subset(trusted));

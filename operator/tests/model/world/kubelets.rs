@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use operator::{names::VERSION, versions};
+use planner::{names::VERSION, versions};
 use serde_json::{Value, json};
 
 use crate::model::{RELEASES, nodes::node_of, space::QUOTA};

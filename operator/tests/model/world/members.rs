@@ -3,11 +3,13 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use contract::{backup::Report, clients::Client};
-use operator::{
-    etcd::{Alarm, AlarmKind, CallOutcome, Entry, Etcd, Hash, Hashes, Member, StatusReport},
-    pki::{PresentedCertificates, connect::ConnectionSettings},
-};
+use mtls::connect::ConnectionSettings;
+use operator::etcd::{CallOutcome, Etcd};
 use parking_lot::Mutex;
+use planner::{
+    etcd::{Alarm, AlarmKind, Entry, Hash, Hashes, Member, StatusReport},
+    pki::PresentedCertificates,
+};
 use serde_json::Value;
 use tokio::time::sleep;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
-use operator::etcd::Member;
+use planner::etcd::Member;
 use serde_json::json;
 
 use crate::model::{NAME, space::Space};

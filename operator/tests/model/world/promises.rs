@@ -1,6 +1,6 @@
 //! The invariants: what the operator must not do, and what must hold at each tick.
 
-use operator::etcd::Member;
+use planner::etcd::Member;
 use serde_json::Value;
 
 use super::{NAMESPACE, World, is_ready, text};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use contract::{Action, Decision, Disk as Held, Identity, Pod, Record, Refusal, decide_start};
-use operator::etcd::Member;
+use planner::etcd::Member;
 use serde_json::{Value, json};
 
 use crate::model::level::Level;

@@ -1,8 +1,8 @@
 //! CA rotation.
 //!
-//! 1. `Prepare` creates the next CA. Members and clients get it in their CA bundle.
-//! 2. `Switch` makes it the signing CA, and members get certificates from it.
-//! 3. `Forget` drops the old CA from the bundle when none of its certificates is in use.
+//! 1. `CreateNextCa` creates the next CA. Members and clients get it in their CA bundle.
+//! 2. `SwitchToNextCa` makes it the signing CA, and members get certificates from it.
+//! 3. `RemoveOldCas` drops the old CA from the bundle when none of its certificates is in use.
 //!
 //! The next step follows from the CA Secrets and the client Secret alone, so a restarted operator continues.
 //!
@@ -13,11 +13,16 @@
 
 use jiff::Timestamp;
 
-use crate::pki::{Certificate, Side, Step, is_reload_over, issue::LEAF_LIFE};
+use crate::{
+    names::Side,
+    pki::{Certificate, LEAF_LIFE, is_reload_over, step::Step},
+    plan::Facts,
+    time::saturating_add,
+};
 
 use super::{
-    Facts, MAX_OLD, all_members, grace_period, is_grace_over, is_reissued,
-    members_with_running_pod, saturating_add, signer, trusts_bundle,
+    MAX_OLD_CAS, all_members, grace_period, is_grace_over, is_reissued, members_with_running_pod,
+    signer, trusts_bundle,
 };
 
 /// The time in which a rotation of the client CA waits for clients to restart.
@@ -30,67 +35,75 @@ pub(super) struct ClientsWait {
 
 /// The next step of a CA rotation.
 pub(super) fn rotate(facts: &Facts<'_>, side: Side) -> Option<Step> {
-    let seen = facts.seen;
-    if seen.pki.given.contains_key(&side) {
+    let observed = facts.observed;
+    if observed.pki.external.contains_key(&side) {
         return None;
     }
-    let authority = seen.pki.authority(side)?;
-    let target = authority.target.clone();
-    let since = authority.since.unwrap_or(seen.now);
-    let has_leaked = |ca: &Certificate| seen.pki.leaked.contains(&ca.name);
+    let authority = observed.pki.authority(side)?;
+    let target = authority.preconditions.clone();
+    let since = authority.since.unwrap_or(observed.now);
+    let has_leaked = |ca: &Certificate| observed.pki.leaked.contains(&ca.name);
     let next = authority.next.as_ref().map(|next| &next.certificate);
     if next.is_some_and(has_leaked) {
         // It has signed nothing that is in use, so it can simply be replaced.
-        return Some(Step::Prepare {
+        return Some(Step::CreateNextCa {
             side,
             authority: target,
         });
     }
-    let learnt = side == Side::Peer || is_known_to_clients(facts, since);
+
+    let do_clients_trust = side == Side::Peer || is_known_to_clients(facts, since);
     let Some(current) = signer(authority) else {
         // No certificate can be issued until the switch, so it does not wait for a member that:
         // - is down: it rereads its files when it starts;
         // - has lost its Secret: the kubelet does not update a volume with a missing source;
         // - has an expired certificate: it cannot prove its trust, and has nothing to lose.
         let ready =
-            members_with_running_pod(facts).all(|number| match seen.pki.members.get(&number) {
-                Some(leaves) => {
-                    let expired = leaves.of(side).is_some_and(|own| own.until <= seen.now);
+            members_with_running_pod(facts).all(|number| match observed.pki.members.get(&number) {
+                Some(certificates) => {
+                    let expired = certificates
+                        .for_side(side)
+                        .is_some_and(|certificate| certificate.until <= observed.now);
                     expired || trusts_bundle(facts, side, number)
                 }
                 None => true,
             });
-        return (ready && learnt && next.is_some()).then_some(Step::Switch {
+        return (ready && do_clients_trust && next.is_some()).then_some(Step::SwitchToNextCa {
             side,
             authority: target,
         });
     };
+
     if next.is_some() {
         let waits = side == Side::Client && clients_wait(facts).is_some();
-        let ready =
-            learnt && !waits && all_members(facts, |number| trusts_bundle(facts, side, number));
-        return ready.then_some(Step::Switch {
+        let ready = do_clients_trust
+            && !waits
+            && all_members(facts, |number| trusts_bundle(facts, side, number));
+        return ready.then_some(Step::SwitchToNextCa {
             side,
             authority: target,
         });
     }
-    let asked = seen.pki.asked.is_some() && seen.pki.asked != authority.handled_request;
+
+    let is_requested = observed.pki.rotation_request.is_some()
+        && observed.pki.rotation_request != authority.handled_request;
     // A rotation by age has years of slack, and waits for a maintenance window. A CA that is about to expire does not.
-    let aged = current.renewal_time() <= seen.now && seen.maintenance.is_allowed();
-    let due = asked || aged || current.urgent_renewal() <= seen.now;
-    if has_leaked(current) || due && authority.old.len() < MAX_OLD {
-        return Some(Step::Prepare {
+    let aged = current.renewal_time() <= observed.now && observed.maintenance.is_allowed();
+    let due = is_requested || aged || current.urgent_renewal() <= observed.now;
+    if has_leaked(current) || due && authority.old.len() < MAX_OLD_CAS {
+        return Some(Step::CreateNextCa {
             side,
             authority: target,
         });
     }
+
     if authority.old.is_empty() || !is_reissued(facts, side) {
         return None;
     }
     // The key of a leaked CA allows access as root, so there is no grace period. Clients that still present a
     // certificate of that CA must load their new one.
     let leaked = authority.old.iter().any(has_leaked);
-    (leaked || is_grace_over(facts, side, since)).then_some(Step::Forget {
+    (leaked || is_grace_over(facts, side, since)).then_some(Step::RemoveOldCas {
         side,
         authority: target,
     })
@@ -99,26 +112,27 @@ pub(super) fn rotate(facts: &Facts<'_>, side: Side) -> Option<Step> {
 /// Whether clients had time to get the CA that was created at `since`. The content of the client Secret counts, because
 /// its update may have been refused or late. Once a member's certificate has expired, clients have nothing to lose.
 fn is_known_to_clients(facts: &Facts<'_>, since: Timestamp) -> bool {
-    let (pki, now) = (&facts.seen.pki, facts.seen.now);
-    let clients = pki.clients.as_ref().filter(|_| !has_expired(facts));
+    let pki = &facts.observed.pki;
+    let now = facts.observed.now;
+    let clients = pki.client_secret.as_ref().filter(|_| !has_expired(facts));
     let trusted = pki.trusted_by_clients().unwrap_or_default();
     clients.map_or_else(
         || is_reload_over(since, now),
-        |clients| clients.have_loaded(&trusted, now),
+        |clients| clients.has_been_loaded(&trusted, now),
     )
 }
 
 /// Whether clients refuse a member already, since its certificate has expired.
 fn has_expired(facts: &Facts<'_>) -> bool {
-    let members = facts.seen.pki.members.values();
-    let mut shown = members.filter_map(|leaves| leaves.client.as_ref());
-    shown.any(|own| own.until <= facts.seen.now)
+    let members = facts.observed.pki.members.values();
+    let mut presented = members.filter_map(|certificates| certificates.client.as_ref());
+    presented.any(|own| own.until <= facts.observed.now)
 }
 
 /// The wait for clients that read `ca.crt` before the newest CA was in it. `None` when it is over, or when a user has
 /// ended it.
 fn clients_wait(facts: &Facts<'_>) -> Option<ClientsWait> {
-    let pki = &facts.seen.pki;
+    let pki = &facts.observed.pki;
     let authority = pki.client.as_ref()?;
     let mut before = authority.trusted_cas();
     let newest = before.pop()?;
@@ -127,7 +141,7 @@ fn clients_wait(facts: &Facts<'_>) -> Option<ClientsWait> {
         return None;
     }
     // The client Secret does not change when the new CA begins to sign for members, so this is when it got both CAs.
-    let since = match &pki.clients {
+    let since = match &pki.client_secret {
         Some(clients) => clients.since?,
         None => authority.since?,
     };
@@ -138,7 +152,7 @@ fn clients_wait(facts: &Facts<'_>) -> Option<ClientsWait> {
         until = until.min(last.unwrap_or(since));
     }
     let until = Timestamp::from_second(until.as_second()).unwrap_or(until);
-    (facts.seen.now < until).then(|| ClientsWait {
+    (facts.observed.now < until).then(|| ClientsWait {
         ca: newest.name.clone(),
         until,
     })
@@ -146,30 +160,34 @@ fn clients_wait(facts: &Facts<'_>) -> Option<ClientsWait> {
 
 /// Whether a member keeps its server certificate although its CA no longer signs. The CA's key was lost, or deleted by
 /// an older operator that did not wait for clients.
-pub(super) fn is_held_for_clients(facts: &Facts<'_>, own: &Certificate) -> bool {
-    let now = facts.seen.now;
-    let authority = facts.seen.pki.client.as_ref();
+pub(super) fn is_held_for_clients(facts: &Facts<'_>, certificate: &Certificate) -> bool {
+    let now = facts.observed.now;
+    let authority = facts.observed.pki.client.as_ref();
     let mut old = authority.into_iter().flat_map(|authority| &authority.old);
-    let good = now < own.urgent_renewal() && !own.is_early(now);
-    good && old.any(|ca| ca.name == own.issuer) && clients_wait(facts).is_some()
+    let is_valid = now < certificate.urgent_renewal() && !certificate.is_not_yet_valid(now);
+    is_valid && old.any(|ca| ca.name == certificate.issuer) && clients_wait(facts).is_some()
 }
 
 /// The wait for clients, if the rotation in progress is in that phase.
 pub(super) fn active_clients_wait(facts: &Facts<'_>) -> Option<ClientsWait> {
-    let pki = &facts.seen.pki;
+    let pki = &facts.observed.pki;
     let authority = pki.client.as_ref()?;
     // Until the client Secret has a certificate of the next CA, a restarted client would need a second restart.
     let next = authority
         .next
         .as_ref()
         .filter(|_| authority.current.is_some());
-    let own = pki
-        .clients
+    let certificate = pki
+        .client_secret
         .as_ref()
-        .and_then(|own| own.certificate.as_ref());
-    let announced =
-        next.is_some_and(|next| own.is_some_and(|own| own.issuer == next.certificate.name));
-    let mut shown = pki.members.values().flat_map(|leaves| &leaves.client);
-    let waits = announced || shown.any(|own| is_held_for_clients(facts, own));
-    clients_wait(facts).filter(|_| waits && !pki.given.contains_key(&Side::Client))
+        .and_then(|certificate| certificate.certificate.as_ref());
+    let announced = next.is_some_and(|next| {
+        certificate.is_some_and(|certificate| certificate.issuer == next.certificate.name)
+    });
+    let mut presented = pki
+        .members
+        .values()
+        .flat_map(|certificates| &certificates.client);
+    let waits = announced || presented.any(|certificate| is_held_for_clients(facts, certificate));
+    clients_wait(facts).filter(|_| waits && !pki.external.contains_key(&Side::Client))
 }

@@ -1,0 +1,40 @@
+//! Plans access to a cluster: its EtcdUsers and EtcdRoles ([`plan`], [`restored`]), its `spec.auth` and its
+//! `spec.clientLimits` ([`settings`]). [`store`] has the users and roles that are in etcd.
+
+pub mod plan;
+pub mod restored;
+pub mod settings;
+pub mod store;
+
+use crds::{EtcdClusterSpec, EtcdClusterStatus, status::condition::ACCESS_READY};
+use futures::future::ready;
+
+use crate::{message::ConditionReason, observed::Observed};
+
+use self::restored::is_access_applied;
+
+/// Whether the members' reconciliation must not report the cluster as ready yet, and why.
+pub(crate) fn pending_access(cluster: &Observed) -> Option<ConditionReason> {
+    let access = cluster.status.access.as_ref();
+    let was_applied = access.is_some_and(|access| access.cluster_id.is_some());
+    if was_applied && !is_access_applied(cluster, cluster.status.cluster_id.as_ref()) {
+        let message = "users and roles are not applied to the restored data yet: see the conditions of the EtcdUsers \
+                       and EtcdRoles";
+        return Some(ConditionReason::new("AccessNotReady", message));
+    }
+    if cluster.spec.auth.is_none() && !cluster.spec.needs_access_files() {
+        return None;
+    }
+    let message = match cluster.status.condition(ACCESS_READY) {
+        Some(ready) if ready.status == "True" && ready.reason != "NotManaged" => return None,
+        Some(ready) if ready.reason == "ClusterPaused" => return None,
+        Some(ready) if ready.status != "True" => &ready.message,
+        _ => "spec.auth and spec.clientLimits are not applied yet",
+    };
+    Some(ConditionReason::new("AccessNotReady", message))
+}
+
+/// Whether a cluster has settings to apply, or left-overs of earlier ones.
+pub fn has_settings(spec: &EtcdClusterSpec, status: &EtcdClusterStatus) -> bool {
+    spec.auth.is_some() || spec.needs_access_files() || status.condition(ACCESS_READY).is_some()
+}

@@ -1,0 +1,118 @@
+//! Where the archive of a cluster is: in a bucket, or on a PVC.
+
+use std::fmt;
+
+use crds::{
+    EtcdClusterSpec,
+    backup::{Backup, BootstrapRestore, Bucket, SecretRef},
+};
+
+use crate::{names::Names, observed::member::Volume};
+
+/// The location of an archive.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Location {
+    /// The bucket or volume.
+    pub store: Store,
+    /// The prefix or folder in it.
+    pub path: String,
+    /// The Secret with the encryption key.
+    pub key_secret: Option<String>,
+    /// The Secrets with keys that only decrypt.
+    pub former_key_secrets: Vec<String>,
+}
+
+/// The storage of an archive.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Store {
+    /// A bucket.
+    Bucket(Box<Bucket>),
+    /// A PVC, by its name.
+    Volume(String),
+}
+
+impl Location {
+    /// The archive that a cluster writes to.
+    pub fn of_backup(names: &Names, backup: &Backup) -> Self {
+        let claim = backup
+            .volume
+            .as_ref()
+            .and_then(|volume| volume.claim_name.as_ref());
+        Self::new(
+            names,
+            &names.cluster,
+            backup.s3.as_ref(),
+            claim,
+            backup.encryption_key_secret_ref.as_ref(),
+            &backup.former_encryption_key_secret_refs,
+        )
+    }
+
+    /// The archive that a new cluster starts from.
+    pub fn of_source(names: &Names, source: &BootstrapRestore) -> Self {
+        let cluster = source.cluster.as_ref().unwrap_or(&names.cluster);
+        let claim = source.volume.as_ref().map(|volume| &volume.claim_name);
+        Self::new(
+            names,
+            cluster,
+            source.s3.as_ref(),
+            claim,
+            source.encryption_key_secret_ref.as_ref(),
+            &source.former_encryption_key_secret_refs,
+        )
+    }
+
+    fn new(
+        names: &Names,
+        cluster: &str,
+        bucket: Option<&Bucket>,
+        claim: Option<&String>,
+        key: Option<&SecretRef>,
+        former_keys: &[SecretRef],
+    ) -> Self {
+        let (store, path) = match bucket {
+            Some(bucket) => {
+                let default = || format!("{}/{cluster}", names.namespace);
+                (
+                    Store::Bucket(Box::new(bucket.clone())),
+                    bucket.prefix.clone().unwrap_or_else(default),
+                )
+            }
+            None => (
+                Store::Volume(claim.cloned().unwrap_or_else(|| names.archiver())),
+                cluster.to_owned(),
+            ),
+        };
+        Self {
+            store,
+            path,
+            key_secret: key.map(|key| key.name.clone()),
+            former_key_secrets: former_keys.iter().map(|key| key.name.clone()).collect(),
+        }
+    }
+
+    /// Whether both name the same archive, whatever their credentials and keys.
+    pub fn is_same_archive(&self, other: &Self) -> bool {
+        let is_same_store = match (&self.store, &other.store) {
+            (Store::Bucket(this), Store::Bucket(other)) => {
+                this.bucket == other.bucket && this.endpoint == other.endpoint
+            }
+            (this, other) => this == other,
+        };
+        is_same_store && self.path.trim_matches('/') == other.path.trim_matches('/')
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.store {
+            Store::Bucket(bucket) => write!(f, "s3://{}/{}", bucket.bucket, self.path),
+            Store::Volume(claim) => write!(f, "PVC {claim}, folder {}", self.path),
+        }
+    }
+}
+
+/// `spec.bootstrap.restore`.
+pub(crate) fn bootstrap_source(spec: &EtcdClusterSpec) -> Option<&BootstrapRestore> {
+    spec.bootstrap.as_ref()?.restore.as_ref()
+}

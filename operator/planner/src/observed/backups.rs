@@ -1,0 +1,140 @@
+//! The observed state of a cluster's backups and restores.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use contract::backup::{Report, Restored};
+use crds::{EtcdBackup, EtcdRestore, requests::RestorePhase};
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use crate::metadata::ObjectVersion;
+
+use super::{Policy, member::Volume, pod::ObservedPod};
+
+/// How long the pod of a task may take to start.
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The observed state of a cluster's backups.
+#[derive(Clone, Debug, Default)]
+pub struct Backups {
+    /// The archiver's Deployment, and whether it matches the desired state.
+    pub archiver: Option<(ObjectVersion, bool)>,
+    /// The archiver's pod with the current template.
+    pub archiver_pod: Option<ObservedPod>,
+    /// The report of that pod.
+    pub report: Option<Report>,
+    /// A hash of the Secrets that `spec.backup` names.
+    pub secrets: String,
+    /// A message about one of these Secrets that is missing or lacks an entry.
+    pub missing_secret: Option<String>,
+    /// The NetworkPolicy of the archiver and the tasks.
+    pub policy: Option<Policy>,
+    /// The PVC of the archive, if the operator has created it.
+    pub volume: Option<Volume>,
+    /// The pods of tasks, by name.
+    pub tasks: BTreeMap<String, Task>,
+    /// The cluster's EtcdBackups, oldest first.
+    pub requests: Vec<EtcdBackup>,
+    /// The cluster's EtcdRestores, oldest first.
+    pub restores: Vec<EtcdRestore>,
+    /// Why EtcdBackups and EtcdRestores cannot be listed: a CRD or a permission is missing.
+    pub unreadable: Option<String>,
+    /// The member that is being restored.
+    pub staged: Option<StagedMember>,
+    /// The cluster's finalizers.
+    pub finalizers: Vec<String>,
+    /// When the cluster was created.
+    pub created: Option<Timestamp>,
+    /// When it was deleted.
+    pub deleted: Option<Timestamp>,
+}
+
+impl Backups {
+    /// Whether this member is the target of a restore that has not ended.
+    pub fn is_staged(&self, number: i64) -> bool {
+        self.staged
+            .as_ref()
+            .is_some_and(|staged| staged.member == number)
+    }
+
+    /// The ID of the restored cluster, during the cut-over.
+    pub fn next_cluster_id(&self) -> Option<&String> {
+        let progress = &self.staged.as_ref()?.progress;
+        let restored = progress.restored.as_ref()?;
+        (progress.phase == RestorePhase::CuttingOver).then_some(&restored.cluster_id)
+    }
+}
+
+/// A pod that takes one base backup, runs one restore, or lists the archive.
+#[derive(Clone, Debug, Default)]
+pub struct Task {
+    /// The pod.
+    pub pod: ObservedPod,
+    /// The termination message of its container, after success or failure.
+    pub ended: Option<Result<String, String>>,
+}
+
+impl Task {
+    /// Its result; `None` while it runs or may still start.
+    pub(crate) fn result<T: DeserializeOwned>(&self, now: Timestamp) -> Option<Result<T, String>> {
+        Some(self.outcome(now)?.and_then(|json| {
+            serde_json::from_str(&json).map_err(|_| "its pod ended without a result".to_owned())
+        }))
+    }
+
+    /// Its termination message, or its error; `None` while it runs or may still start.
+    pub(crate) fn outcome(&self, now: Timestamp) -> Option<Result<String, String>> {
+        self.ended.clone().or_else(|| {
+            let is_late = now.duration_since(self.pod.created?).unsigned_abs() > START_TIMEOUT;
+            let problem = self
+                .pod
+                .problem
+                .as_deref()
+                .unwrap_or("check that its Secrets and PVCs exist");
+            (is_late && !self.pod.running).then(|| Err(format!("its pod did not start: {problem}")))
+        })
+    }
+}
+
+/// The first member of a restored cluster, until the restore has ended.
+#[derive(Clone, Debug)]
+pub struct StagedMember {
+    /// Its number.
+    pub member: i64,
+    /// Its PVC.
+    pub volume: Volume,
+    /// The annotation of that PVC.
+    pub progress: Progress,
+}
+
+/// The progress of a restore. It is stored on the new member's PVC, so one write advances it, and it survives the loss
+/// of any status and the deletion of the EtcdRestore.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Progress {
+    /// The UID of the EtcdRestore, or for a new cluster a hash of its spec.
+    pub request: String,
+    /// Whether it creates a new cluster, by `spec.bootstrap`.
+    pub is_bootstrap: bool,
+    /// The phase.
+    pub phase: RestorePhase,
+    /// When it entered that phase. Stopping and starting count as one phase.
+    pub since: Timestamp,
+    /// The peer URL in the restored data.
+    #[serde(rename = "peerURL")]
+    pub peer_url: String,
+    /// The history that has the safety base, if one was taken.
+    pub saved_in: Option<String>,
+    /// What was restored.
+    pub restored: Option<Restored>,
+    /// Why it failed.
+    pub failure: String,
+}
+
+impl Progress {
+    /// How the restored moment may differ from the requested one.
+    pub(crate) fn warnings(&self) -> Option<String> {
+        let warnings = &self.restored.as_ref()?.warnings;
+        (!warnings.is_empty()).then(|| warnings.join("; "))
+    }
+}

@@ -1,0 +1,123 @@
+//! What follows from the members' responses to the status request.
+
+use std::time::Duration;
+
+use crds::status::{LogEntry, Operation};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
+use crate::etcd::{ALARM, Alarm, AlarmKind, Entry, StatusReport};
+
+use super::Observed;
+
+/// Timeout of a request to a ready member.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of a request to a member that is not ready. Most such members accept connections but do not respond yet, and
+/// the reconciliation of their cluster waits meanwhile.
+const NOT_READY_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Observed {
+    /// The active CORRUPT alarms.
+    pub fn corrupt_alarms(&self) -> impl Iterator<Item = Alarm> {
+        self.alarms
+            .iter()
+            .copied()
+            .filter(|alarm| alarm.kind == AlarmKind::Corrupt)
+    }
+
+    /// Whether a CORRUPT alarm is active and no member is being replaced for it.
+    pub fn needs_hashes(&self) -> bool {
+        let lost = self
+            .status
+            .operation
+            .as_ref()
+            .and_then(Operation::lost_member);
+        let mut listed = self
+            .member_list
+            .iter()
+            .flatten()
+            .filter_map(|member| self.names.number_of_url(member.peer_urls.first()?));
+        let is_being_replaced = lost.is_some_and(|lost| listed.any(|number| number == lost));
+        self.corrupt_alarms().next().is_some() && !is_being_replaced
+    }
+
+    /// Whether a member can be queried about the cluster. A learner refuses, and a member of another cluster would
+    /// describe that one.
+    pub fn can_query(&self, response: &StatusReport) -> bool {
+        let cluster_id = self.status.cluster_id.as_ref();
+        let is_same_cluster =
+            cluster_id.is_none_or(|cluster_id| *cluster_id == format!("{:x}", response.cluster_id));
+        is_same_cluster && !response.learner
+    }
+
+    /// The members that can be called, each with its address and timeout.
+    pub fn callable_members(&self) -> impl Iterator<Item = (i64, &str, Duration)> {
+        self.members.iter().filter_map(|(number, member)| {
+            let pod = member.pod.as_ref()?;
+            let limit = if pod.ready {
+                CALL_TIMEOUT
+            } else {
+                NOT_READY_TIMEOUT
+            };
+            let address = pod.ip.as_deref()?;
+            (pod.running && !pod.deleting).then_some((*number, address, limit))
+        })
+    }
+
+    /// The newest log entry that any member has.
+    pub fn newest_entry(&self) -> Option<LogEntry> {
+        let numbers = self.members.keys();
+        let known = numbers.filter_map(|number| self.entry(*number));
+        known.max_by_key(|entry| (entry.term, entry.index))
+    }
+
+    /// The last log entry that a member reports, committed or not: a forced new cluster continues from it. For a member
+    /// that does not report it, the commit index is a lower bound.
+    pub fn entry(&self, number: i64) -> Option<LogEntry> {
+        let response = self
+            .members
+            .get(&number)?
+            .response
+            .as_ref()?
+            .as_ref()
+            .ok()?;
+        let committed = Entry {
+            term: response.raft_term,
+            index: response.raft_index,
+        };
+        let last = response.last_entry.unwrap_or(committed);
+        let to_i64 = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
+        Some(LogEntry {
+            member: self.names.member(number),
+            term: to_i64(last.term),
+            index: to_i64(last.index),
+            seen_at: Time(self.now),
+        })
+    }
+
+    /// Whether any member reports an active alarm.
+    pub fn has_alarm(&self) -> bool {
+        let mut answers = self
+            .members
+            .values()
+            .filter_map(|member| member.response.as_ref()?.as_ref().ok());
+        answers.any(|response| response.errors.iter().any(|error| error.contains(ALARM)))
+    }
+
+    /// Addresses of the voters that responded as members of this cluster. `without` excludes the member that a request
+    /// is about, which may be gone before it responds.
+    pub fn voter_addresses(&self, without: Option<i64>) -> Vec<String> {
+        let others = self
+            .members
+            .iter()
+            .filter(|(number, _)| Some(**number) != without);
+        let responding = others.filter(|(_, member)| {
+            member.response.as_ref().is_some_and(|response| {
+                response
+                    .as_ref()
+                    .is_ok_and(|response| self.can_query(response))
+            })
+        });
+        let pods = responding.filter_map(|(_, member)| member.pod.as_ref());
+        pods.filter_map(|pod| pod.ip.clone()).collect()
+    }
+}

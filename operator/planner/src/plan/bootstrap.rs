@@ -1,0 +1,89 @@
+//! Bootstrapping: the first member creates the etcd cluster. That happens only once.
+
+use contract::Action;
+
+use crate::observed::member::ObservedMember;
+
+use super::{
+    Facts, Step, Verdict,
+    create::{create_objects, new_record, refuse_replaced_volume},
+};
+
+/// The next step for the first member; `None` once its record says `run`.
+pub(super) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
+    let member = facts.observed.names.member(number);
+    let working = |step, message: &str| {
+        Some(Verdict::working(
+            step,
+            "Bootstrapping",
+            format!("{member}: {message}"),
+        ))
+    };
+
+    if facts.cluster_id.is_some() {
+        let record = facts
+            .observed
+            .members
+            .get(&number)
+            .and_then(ObservedMember::bootstrap_record);
+        return if record.is_some_and(|record| record.action == Action::Run) {
+            None
+        } else {
+            working(Step::Wait, "waiting until the new cluster is healthy")
+        };
+    }
+
+    if let Some(step) = create_objects(facts, number) {
+        return working(step, "creating the first member");
+    }
+    let observed_member = facts.observed.members.get(&number)?;
+    let Some(pod) = observed_member.pod.as_ref().filter(|pod| !pod.deleting) else {
+        return working(Step::Wait, "waiting for its pod");
+    };
+    let new_cluster_record = observed_member
+        .bootstrap_record()
+        .filter(|record| record.action == Action::New);
+    if new_cluster_record
+        .is_some_and(|record| record.member_pod_uid.as_ref() == Some(&pod.preconditions.uid))
+    {
+        return working(Step::Wait, "bootstrapping the cluster");
+    }
+
+    let volume = observed_member.volume.as_ref()?;
+    // A Pending PVC may still be recreated for a changed spec, and the record would not be rewritten for the new PVC.
+    if volume.pending || volume.wal_volume().is_some_and(|wal| wal.pending) {
+        return working(Step::Wait, "waiting for its volume");
+    }
+    if let Some(refused) =
+        refuse_replaced_volume(&member, observed_member, &volume.preconditions.uid)
+    {
+        return Some(refused);
+    }
+
+    // Any other action was written for a cluster that exists.
+    let may_bootstrap = matches!(observed_member.bootstrap_record(), Some(record) if matches!(record.action, Action::Hold | Action::New));
+    // A PVC with a cluster ID never bootstraps either, even if other remaining PVCs have another ID.
+    if facts.observed.members.len() > 1 || !may_bootstrap || volume.cluster_id.is_some() {
+        return Some(Verdict::stalled(
+            "AdoptionRequired",
+            "members of this cluster exist, but none reports an etcd cluster ID, so no new cluster is created over \
+             their data. If none holds data, delete the EtcdCluster with its PVCs and create it again",
+        ));
+    }
+
+    let mut new = new_record(facts, number, Action::New, Some(&pod.preconditions.uid));
+    new.initial_cluster = format!("{member}={}", facts.observed.names.peer_url(number));
+    new.token = facts.observed.names.token();
+    working(
+        Step::WriteRecord {
+            member: number,
+            record: new,
+            volume_uid: Some(volume.preconditions.uid.clone()),
+            replaces: observed_member
+                .record
+                .as_ref()
+                .map(|record| record.preconditions.clone()),
+        },
+        "allowing its pod to bootstrap the cluster",
+    )
+}

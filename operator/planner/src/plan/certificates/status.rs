@@ -1,0 +1,218 @@
+//! `status.tls` and the condition TLSReady.
+
+use crds::status::{AuthorityStatus, Rotation, TlsStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
+use crate::{
+    message::ConditionReason,
+    names::{CLIENTS_TRUST, Side},
+    pki::Certificate,
+    plan::{Facts, outdated_clients, tls},
+};
+
+use super::{
+    has_own_secrets, is_reissued, member_awaiting_reload,
+    rotation::{ClientsWait, active_clients_wait},
+    signer, trusts_former_ca,
+};
+
+/// Computes `status.tls`.
+pub(in crate::plan) fn tls_status(facts: &Facts<'_>) -> TlsStatus {
+    let observed = facts.observed;
+    let enabled = observed.names.secure;
+    let change = tls::current_stage(facts);
+    let clients_said = tls::stale_confirmation(facts);
+    if !observed.names.tls_mode().has_certificates() {
+        return TlsStatus {
+            enabled,
+            change,
+            clients_said,
+            ..TlsStatus::default()
+        };
+    }
+    let certificates = observed
+        .pki
+        .members
+        .values()
+        .flat_map(|certificates| Side::ALL.map(|side| certificates.for_side(side)));
+    let first = certificates.flatten().map(|leaf| leaf.until).min();
+    TlsStatus {
+        enabled,
+        change,
+        clients_said,
+        client_secret: observed
+            .pki
+            .client_secret
+            .as_ref()
+            .map(|_| observed.names.client_secret()),
+        client_ca: authority_status(facts, Side::Client),
+        peer_ca: authority_status(facts, Side::Peer),
+        not_after: first.map(Time),
+    }
+}
+
+fn authority_status(facts: &Facts<'_>, side: Side) -> Option<AuthorityStatus> {
+    let outdated_clients = match side {
+        Side::Client => outdated_clients::status(facts),
+        Side::Peer => None,
+    };
+    if let Some(external) = facts.observed.pki.external.get(&side) {
+        let trusted = Certificate::read(&external.trusted).into_iter().next()?;
+        return Some(AuthorityStatus {
+            not_after: Time(trusted.until),
+            name: trusted.name,
+            rotation: if !has_own_secrets(facts, side) && !trusts_former_ca(facts, side, external) {
+                None
+            } else if external.awaits_client_reload {
+                Some(Rotation::Announcing)
+            } else if is_reissued(facts, side) {
+                Some(Rotation::Retiring)
+            } else {
+                Some(Rotation::Reissuing)
+            },
+            next: None,
+            waits_for_clients_until: None,
+            outdated_clients,
+        });
+    }
+    let authority = facts.observed.pki.authority(side)?;
+    let next = authority.next.as_ref().map(|issuer| &issuer.certificate);
+    let certificate = signer(authority).or(next)?;
+    let wait = active_clients_wait(facts).filter(|_| side == Side::Client);
+    Some(AuthorityStatus {
+        name: certificate.name.clone(),
+        not_after: Time(certificate.until),
+        next: next
+            .filter(|next| *next != certificate)
+            .map(|next| next.name.clone()),
+        waits_for_clients_until: wait.map(|wait| Time(wait.until)),
+        outdated_clients,
+        rotation: if next.is_some() {
+            Some(Rotation::Announcing)
+        } else if authority.old.is_empty() {
+            None
+        } else if is_reissued(facts, side) {
+            Some(Rotation::Retiring)
+        } else {
+            Some(Rotation::Reissuing)
+        },
+    })
+}
+
+/// Reports members whose host names an external certificate does not cover.
+fn uncovered_members(facts: &Facts<'_>) -> Option<ConditionReason> {
+    let external = facts
+        .observed
+        .pki
+        .external
+        .values()
+        .find(|external| !external.uncovered_members.is_empty())?;
+    let hosts = external
+        .uncovered_members
+        .iter()
+        .map(|number| facts.observed.names.host(*number));
+    let message = format!(
+        "the certificate in the Secret {} is not valid for {}. These members keep their current certificate, and new \
+         ones are not added. The other members get the new certificate",
+        external.secret,
+        hosts.collect::<Vec<String>>().join(", ")
+    );
+    Some(ConditionReason::new("SANMismatch", message))
+}
+
+/// Reports names in `extraSANs` that the external certificate does not cover. Members still use it, because other
+/// clients connect by the names that it has.
+fn uncovered_sans(facts: &Facts<'_>) -> Option<ConditionReason> {
+    let external = facts.observed.pki.external.get(&Side::Client)?;
+    let certificate = external.certificate()?;
+    let extra_sans = facts.observed.spec.tls.client.extra_sans.iter();
+    let missing: Vec<&str> = extra_sans
+        .filter(|host| !certificate.is_for(host))
+        .map(String::as_str)
+        .collect();
+    let message = format!(
+        "the certificate in the Secret {} is not valid for {}, which spec.tls.client.extraSANs lists. Members use it, \
+         but clients that connect by these names refuse it",
+        external.secret,
+        missing.join(", ")
+    );
+    (!missing.is_empty()).then(|| ConditionReason::new("SANMismatch", message))
+}
+
+/// The condition TLSReady: whether certificates are valid and in use.
+pub fn certificates_condition(facts: &Facts<'_>) -> (bool, ConditionReason) {
+    let observed = facts.observed;
+    if !observed.names.tls_mode().has_certificates() {
+        let message = "TLS is disabled, by spec.tls.enabled or since the cluster was created";
+        let plain = || (true, ConditionReason::new("TLSDisabled", message));
+        return tls::progress(facts).map_or_else(plain, |cause| (false, cause));
+    }
+
+    let problem = observed
+        .pki
+        .external
+        .values()
+        .find_map(|external| external.problem.as_ref());
+    if let Some((reason, message)) = problem {
+        let message = format!(
+            "the certificates that spec.tls names cannot be used: {message}. Members keep their current certificates, \
+             and no member is added"
+        );
+        return (false, ConditionReason::new(reason, message));
+    }
+    if let Some(cause) = uncovered_members(facts).or_else(|| uncovered_sans(facts)) {
+        return (false, cause);
+    }
+
+    let has_own_ca = |side: &Side| !observed.pki.external.contains_key(side);
+    let keyless = Side::ALL.into_iter().filter(has_own_ca).find(|side| {
+        let authority = observed.pki.authority(*side);
+        authority.is_some_and(|authority| authority.current.is_none())
+    });
+    if let Some(side) = keyless {
+        let message = format!(
+            "the {0} CA has no key: its Secret {1} was deleted or changed, or the certificates were provided by you \
+             before. A new CA replaces it once all members trust the new one. Clients with copies of ca.crt need the \
+             new file",
+            side.name(),
+            observed.names.authority(side)
+        );
+        return (false, ConditionReason::new("CAKeyLost", message));
+    }
+
+    if let Some(number) = member_awaiting_reload(facts) {
+        let member = observed.names.member(number);
+        let message = format!("waiting until member {member} uses its new certificates");
+        return (false, ConditionReason::new("MembersReload", message));
+    }
+    if let Some(cause) = tls::progress(facts) {
+        return (false, cause);
+    }
+
+    let rotating = Side::ALL.into_iter().find(|side| {
+        let status = authority_status(facts, *side);
+        status.is_some_and(|status| status.rotation.is_some())
+    });
+    match rotating {
+        Some(side) => {
+            let message = match active_clients_wait(facts) {
+                Some(ClientsWait { ca, until }) => format!(
+                    "the client CA is being replaced. Many clients read ca.crt only when they start, so members use \
+                     certificates of the old CA until {until}. Restart these clients before that time. When all \
+                     clients have the new ca.crt, you can end the wait: annotate the cluster with \
+                     {CLIENTS_TRUST}=\"{ca}\""
+                ),
+                None => format!(
+                    "the {} CA is being replaced; status.tls shows the progress",
+                    side.name()
+                ),
+            };
+            let message = message + &outdated_clients::describe(facts);
+            (true, ConditionReason::new("CARotation", message))
+        }
+        None => {
+            let message = "all members use their current certificates";
+            (true, ConditionReason::new("CertificatesInUse", message))
+        }
+    }
+}

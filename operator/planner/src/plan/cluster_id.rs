@@ -1,0 +1,36 @@
+//! Members and PVCs that belong to another etcd cluster.
+
+use crate::message::ConditionReason;
+
+use super::{Facts, Verdict, leave::remove_from_service, report};
+
+/// Reports members whose cluster ID differs from the one in the status.
+pub(super) fn cluster_id_mismatch(facts: &Facts<'_>) -> Option<ConditionReason> {
+    let mismatches = report::cluster_id_mismatches(facts);
+    let message = format!(
+        "{}; the cluster's ID is {}. Nothing is changed until all members report the same ID: restore the right \
+         volumes",
+        mismatches.join(", "),
+        facts
+            .cluster_id
+            .as_deref()
+            .unwrap_or("unknown, since they differ")
+    );
+    (!mismatches.is_empty()).then(|| ConditionReason::new("ClusterIDMismatch", message))
+}
+
+/// Removes members with another cluster ID from the client Service, and blocks all other changes.
+pub(super) fn isolate_foreign_members(facts: &Facts<'_>) -> Option<Verdict> {
+    let ConditionReason { reason, message } = cluster_id_mismatch(facts)?;
+    for (number, observed_member) in &facts.observed.members {
+        if let Some(step) =
+            remove_from_service(*number, observed_member).filter(|_| facts.is_foreign(*number))
+        {
+            let member = facts.observed.names.member(*number);
+            let message =
+                format!("{member} belongs to another cluster: removing it from the client Service");
+            return Some(Verdict::working(step, reason, message));
+        }
+    }
+    Some(Verdict::stalled(reason, message))
+}

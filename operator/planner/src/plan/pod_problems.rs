@@ -1,0 +1,175 @@
+//! Reports pods that are not created, not scheduled or not running, and drains that they block.
+
+use std::time::Duration;
+
+use crds::status::OperationType;
+
+use crate::{
+    message::ConditionReason, names::REPLACE, observed::member::ObservedMember,
+    time::saturating_add,
+};
+
+use super::{
+    Facts,
+    leadership::is_cordoned,
+    repair::{describe_cancellation, flags_location, gets_freed_node},
+    roll::{blocks_operator, pod_creation_failure},
+};
+
+/// How long a pod may be unschedulable before that is reported: a node may be being provisioned.
+const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(300);
+/// The word in the scheduler's message when pod anti-affinity excludes nodes.
+const ANTI_AFFINITY: &str = "anti-affinity";
+/// How long a scheduled pod may fail to start before that is reported. A registry may be down for a moment, and tools
+/// that wait for a cluster give up when it is stalled.
+const START_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The scheduler's message for a pod that has been unschedulable for [`SCHEDULING_TIMEOUT`].
+fn scheduling_failure<'a>(facts: &Facts<'a>, number: i64) -> Option<&'a str> {
+    let pod = facts
+        .observed
+        .members
+        .get(&number)?
+        .pod
+        .as_ref()
+        .filter(|pod| !pod.deleting && pod.node.is_none())?;
+    let late = saturating_add(pod.since?, SCHEDULING_TIMEOUT) <= facts.observed.now;
+    pod.problem.as_deref().filter(|_| late)
+}
+
+/// Whether a pod has long been unschedulable, on some nodes because of its anti-affinity to other members.
+pub(super) fn is_blocked_by_anti_affinity(facts: &Facts<'_>, number: i64) -> bool {
+    scheduling_failure(facts, number).is_some_and(|problem| problem.contains(ANTI_AFFINITY))
+}
+
+/// Reports a drain that would wait for ever: a member on a cordoned node cannot be evicted while another member is not
+/// ready. That other member may itself be waiting for the cordoned node.
+pub(super) fn blocked_drain(facts: &Facts<'_>) -> Option<ConditionReason> {
+    let observed = facts.observed;
+    let names = &facts.observed.names;
+    let is_ready = |member: &ObservedMember| {
+        member
+            .pod
+            .as_ref()
+            .is_some_and(|pod| pod.ready && !pod.deleting)
+    };
+    let ready = observed
+        .members
+        .values()
+        .filter(|member| is_ready(member))
+        .count();
+    let min_available = usize::try_from(observed.budget.as_ref()?.min_available).ok()?;
+    if ready > min_available {
+        return None;
+    }
+
+    let mut members = observed.members.iter();
+    let (number, cordoned) =
+        members.find(|(number, member)| is_ready(member) && is_cordoned(facts, **number))?;
+    let is_late = |number: &i64| {
+        let down = facts
+            .last_status(*number)
+            .and_then(|last| last.down_since.as_ref());
+        down.is_some_and(|down| saturating_add(down.0, SCHEDULING_TIMEOUT) <= observed.now)
+    };
+    let missing = facts.voter_numbers().find(is_late)?;
+
+    let member = names.member(*number);
+    let missing = names.member(missing);
+    let message = format!(
+        "node {} is cordoned, but member {member} cannot be evicted: {missing} is not ready, and the remaining members \
+         would have no quorum. Bring {missing} back, uncordon the node, or replace {missing} on another node: 'kubectl \
+         -n {} annotate etcd {} --overwrite {REPLACE}={missing}'",
+        cordoned.pod.as_ref()?.node.as_ref()?,
+        names.namespace,
+        names.cluster,
+    );
+    Some(ConditionReason::new("DrainBlocked", message))
+}
+
+/// Reports an unschedulable pod. Only its own member waits for it, so no other rule would report it.
+pub(super) fn unschedulable_pod(facts: &Facts<'_>) -> Option<ConditionReason> {
+    let mut waiting = facts.observed.members.keys().filter_map(|number| {
+        let problem = scheduling_failure(facts, *number)?;
+        (!gets_freed_node(facts, *number)).then_some((*number, problem))
+    });
+    let (number, problem) = waiting.next()?;
+    let member = facts.observed.names.member(number);
+    let required = facts.observed.spec.pod.has_required_anti_affinity();
+    let operation = facts.observed.status.operation.as_ref();
+    let is_successor = operation.is_some_and(|operation| {
+        operation.r#type == OperationType::Replace && operation.partner == Some(number)
+    });
+    if required && is_successor && is_blocked_by_anti_affinity(facts, number) {
+        let message = format!(
+            "the pod of member {member} is {problem}. It needs a node without another member, because of \
+             a required anti-affinity: add a node, or set spec.pod.antiAffinity to Preferred and remove required terms \
+             from spec.pod.affinity. The operator does the rest"
+        );
+        return Some(ConditionReason::new("PodUnschedulable", message));
+    }
+
+    // If another member were restarted, this pod could take its node.
+    let consequence = if facts.observed.member_list.is_some() && !facts.is_voter(number) {
+        let remedy = describe_cancellation(facts, number)
+            .unwrap_or_else(|| format!("set spec.replicas back to {}", facts.voters.len()));
+        format!("until then changes of the spec are not rolled out. To roll them out now, {remedy}")
+    } else {
+        "everything else continues".to_owned()
+    };
+    let message = format!(
+        "the pod of member {member} is {problem}. Free resources for it, or correct spec.pod or spec.storage; \
+         {consequence}"
+    );
+    Some(ConditionReason::new("PodUnschedulable", message))
+}
+
+/// Reports a pod that is scheduled but does not run, for example because its image cannot be pulled. It skips members
+/// that the operator repairs itself: those whose server refused to start or whose node is unreachable.
+pub(super) fn pod_not_running(facts: &Facts<'_>) -> Option<ConditionReason> {
+    let members = facts.observed.members.iter();
+    let mut waiting = members.filter_map(|(number, member)| {
+        let pod = member
+            .pod
+            .as_ref()
+            .filter(|pod| !pod.deleting && !pod.ready)?;
+        let problem = pod.problem.as_ref().filter(|_| pod.node.is_some())?;
+        let is_repaired = pod.refused.is_some() || facts.unreachable_reason(*number).is_some();
+        let late = saturating_add(pod.since?, START_TIMEOUT) <= facts.observed.now;
+        (late && !is_repaired).then_some((*number, problem))
+    });
+    let (number, problem) = waiting.next()?;
+    let message = format!(
+        "the pod of member {} does not run: {problem}. Correct the spec, or what the message names; everything else \
+         continues",
+        facts.observed.names.member(number)
+    );
+    Some(ConditionReason::new("PodNotRunning", message))
+}
+
+/// Reports a member that is ready but does not respond to the operator.
+pub(super) fn unresponsive_member(facts: &Facts<'_>) -> Option<ConditionReason> {
+    let mut members = facts.observed.members.iter();
+    let (number, _) = members.find(|(number, member)| blocks_operator(facts, **number, member))?;
+    let flags_hint = if facts.observed.spec.etcd.extra_args.is_empty() {
+        String::new()
+    } else {
+        format!(", or {}", flags_location(facts))
+    };
+    let message = format!(
+        "the pod of member {} is ready, but does not answer the operator. Check what blocks the connection, such as a \
+         NetworkPolicy that selects the pod{flags_hint}",
+        facts.observed.names.member(*number)
+    );
+    Some(ConditionReason::new("MemberOutOfReach", message))
+}
+
+/// Reports a member for which Kubernetes creates no pod.
+pub(super) fn missing_pod(facts: &Facts<'_>) -> Option<ConditionReason> {
+    let mut members = facts.observed.members.iter();
+    let (number, failure) = members.find_map(|(number, member)| {
+        Some((*number, pod_creation_failure(facts, *number, member)?))
+    })?;
+    let message = format!("member {}: {failure}", facts.observed.names.member(number));
+    Some(ConditionReason::new("PodNotMade", message))
+}

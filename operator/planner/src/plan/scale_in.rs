@@ -1,0 +1,81 @@
+//! Scaling in: when a member is removed, and which one.
+
+use std::cmp::Reverse;
+
+use crds::{EtcdClusterStatus, status::OperationType};
+
+use super::{
+    Facts, Step, Verdict, hex,
+    leadership::{is_cordoned, node_of},
+    operation::{new_operation, run_operation},
+};
+
+/// Reports members in etcd's member list that the operator did not add. They count towards the quorum, so scaling waits
+/// until a user removes them.
+pub(super) fn report_unknown_members(facts: &Facts<'_>) -> Option<Verdict> {
+    let entries: Vec<String> = facts
+        .unknown_members()
+        .map(|entry| format!("{} at {}", hex(entry.id), entry.peer_urls.join(", ")))
+        .collect();
+    (!entries.is_empty()).then(|| {
+        let message = format!(
+            "etcd's member list has members that the operator did not add: {}. No member is added or removed until you \
+             remove them ('etcdctl member remove <id>')",
+            entries.join("; ")
+        );
+        Verdict::stalled("UnknownMember", message)
+    })
+}
+
+/// Begins to remove a member if there are more than `spec.replicas`.
+pub(super) fn scale_in(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+    let observed = facts.observed;
+    if observed.member_list.is_none() || !facts.has_too_many_voters() {
+        return None;
+    }
+    let candidate = scale_in_candidate(facts)?;
+    if observed.fenced.contains(&candidate) {
+        let name = observed.names.member(candidate);
+        let message = format!(
+            "scale-in waits until {name} is no longer fenced, since its volume may be deleted with it"
+        );
+        return Some(Verdict::working(Step::Wait, "Shrinking", message));
+    }
+    if !facts.can_spare(candidate) {
+        let message = "scale-in waits until enough other members are healthy";
+        return Some(Verdict::working(Step::Wait, "Shrinking", message));
+    }
+    status.operation = Some(new_operation(
+        observed,
+        OperationType::Shrink,
+        candidate,
+        None,
+    ));
+    run_operation(facts, status)
+}
+
+/// The voter to remove first. In order of precedence it is: corrupt, unhealthy, not the leader, named in the replace
+/// annotation, on a cordoned node, in the zone with the most voters, the newest.
+pub(super) fn scale_in_candidate(facts: &Facts<'_>) -> Option<i64> {
+    let observed = facts.observed;
+    let voters: Vec<i64> = facts.voter_numbers().collect();
+    let voters_in_zone = |number: i64| {
+        let zone = |number| node_of(facts, number).and_then(|node| node.zone.as_ref());
+        let own_zone = zone(number);
+        let same = voters
+            .iter()
+            .filter(|other| own_zone.is_some() && zone(**other) == own_zone);
+        same.count()
+    };
+    voters.iter().copied().min_by_key(|number| {
+        (
+            !facts.is_corrupt(*number),
+            facts.is_healthy(*number),
+            facts.is_leader(*number),
+            !observed.replace.contains(number),
+            !is_cordoned(facts, *number),
+            Reverse(voters_in_zone(*number)),
+            Reverse(*number),
+        )
+    })
+}

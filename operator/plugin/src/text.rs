@@ -1,0 +1,23 @@
+//! Durations in flags, and errors in messages. The operator's own command line has the same formats.
+
+use std::time::Duration;
+
+use snafu::CleanedErrorText;
+
+/// Parses a duration above zero, such as `60s`.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    let parsed: Result<jiff::SignedDuration, _> = text.parse();
+    let parsed = parsed.ok().and_then(|time| Duration::try_from(time).ok());
+    parsed
+        .filter(|time| !time.is_zero())
+        .ok_or_else(|| "expected a time such as 500ms, 60s or 2m".to_owned())
+}
+
+/// An error and its causes in one line. Some libraries repeat a cause in their own message; it appears once.
+pub fn error_chain(error: &anyhow::Error) -> String {
+    let messages: Vec<String> = CleanedErrorText::new(error.as_ref())
+        .map(|(_, text, _)| text)
+        .filter(|text| !text.is_empty())
+        .collect();
+    messages.join(": ")
+}

@@ -1,0 +1,315 @@
+//! The mutating requests to the API server. Each one ends before the Lease does.
+
+use std::{fmt::Debug, future::Future, time::Duration};
+
+use k8s_openapi::api::core::v1::Pod;
+use kube::{
+    Api, Client, Resource, ResourceExt,
+    api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions},
+    core::NamespaceResourceScope,
+};
+use planner::{
+    common::Common,
+    desired::has_desired_fields,
+    metadata::ObjectVersion,
+    names::{CLUSTER, CLUSTER_UID},
+    observed::Observed,
+};
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+
+use crate::{Error, etcd::Etcd, lease::Fence};
+
+use super::{Executor, Outcome};
+
+/// The operator's field manager name.
+pub const MANAGER: &str = "cairn-operator";
+
+/// Timeout of one mutating call. The remaining time of the Lease may shorten it.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A kind of object that lives in a namespace.
+pub(crate) trait Namespaced:
+    Resource<DynamicType = (), Scope = NamespaceResourceScope>
+    + Clone
+    + Debug
+    + Serialize
+    + DeserializeOwned
+{
+}
+
+impl<K> Namespaced for K where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+        + Clone
+        + Debug
+        + Serialize
+        + DeserializeOwned
+{
+}
+
+/// Runs a call with a timeout that ends before the Lease does.
+pub(crate) async fn within_lease<T>(
+    fence: &Fence,
+    action: &str,
+    call: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let remaining = fence.remaining()?.min(CALL_TIMEOUT);
+    match tokio::time::timeout(remaining, call).await {
+        Ok(result) => result,
+        Err(_) => Err(Error::Timeout(action.to_owned())),
+    }
+}
+
+pub(crate) fn api_error(action: &str) -> impl FnOnce(kube::Error) -> Error + '_ {
+    move |source| Error::Api {
+        action: action.to_owned(),
+        source: Box::new(source),
+    }
+}
+
+/// Writes the status of exactly this version of an object.
+
+pub(crate) async fn write_status<K: Namespaced>(
+    client: &Client,
+    fence: &Fence,
+    object: &K,
+) -> Result<Outcome, Error> {
+    let action = "write the status";
+    let api: Api<K> = Api::namespaced(client.clone(), &object.namespace().unwrap_or_default());
+    let write = async {
+        let written = api
+            .replace_status(&object.name_any(), &as_manager(), object)
+            .await;
+        written.map_err(api_error(action))
+    };
+    within_lease(fence, action, write)
+        .await
+        .map(|_| Outcome::Done)
+}
+
+impl<E: Etcd> Executor<'_, E> {
+    fn api<K: Namespaced>(&self, observed: &Observed) -> Api<K> {
+        Api::namespaced(self.client.clone(), &observed.names.namespace)
+    }
+
+    /// Creates an object. If it already exists and is ours, an earlier attempt created it and the response was lost. A
+    /// foreign object is not changed.
+    pub(crate) async fn create<K: Namespaced>(
+        &self,
+        observed: &Observed,
+        mut object: K,
+    ) -> Result<Outcome, Error> {
+        Common::of(&observed.spec, &observed.names).add_to(object.meta_mut());
+        let action = format!("create {} {}", K::kind(&()), object.name_any());
+        let api: Api<K> = self.api(observed);
+        let parameters = as_manager();
+        let create = async {
+            match api.create(&parameters, &object).await {
+                Ok(_) => Ok(true),
+                Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(false),
+                Err(error) => Err(api_error(&action)(error)),
+            }
+        };
+        if within_lease(self.fence, &action, create).await? {
+            return Ok(Outcome::Done);
+        }
+        self.check_owner(&api, observed, &object.name_any()).await
+    }
+
+    async fn check_owner<K: Namespaced>(
+        &self,
+        api: &Api<K>,
+        observed: &Observed,
+        name: &str,
+    ) -> Result<Outcome, Error> {
+        let kind = K::kind(&()).into_owned();
+        let action = format!("read {kind} {name}");
+        let read = async { api.get_opt(name).await.map_err(api_error(&action)) };
+        let Some(existing) = within_lease(self.fence, &action, read).await? else {
+            return Ok(Outcome::Done);
+        };
+        let labels = existing.labels();
+        let is_ours = labels.get(CLUSTER_UID) == Some(&observed.names.uid)
+            && labels.get(CLUSTER) == Some(&observed.names.cluster);
+        if is_ours {
+            Ok(Outcome::Done)
+        } else {
+            Err(Error::NameConflict {
+                kind,
+                name: name.to_owned(),
+            })
+        }
+    }
+
+    /// Restores the desired state of an object by server-side apply. The observation must have found the object to be
+    /// ours.
+    pub(crate) async fn apply<K: Namespaced>(
+        &self,
+        observed: &Observed,
+        object: K,
+    ) -> Result<Outcome, Error> {
+        let parameters = PatchParams::apply(MANAGER).force();
+        self.patch_and_verify(observed, &object, &parameters, &Patch::Apply(&object))
+            .await
+    }
+
+    /// Patches an object and verifies the result. Without the check, a change that does not stick would be repeated
+    /// forever.
+    pub(super) async fn patch_and_verify<K: Namespaced, P: Serialize + Debug>(
+        &self,
+        observed: &Observed,
+        object: &K,
+        parameters: &PatchParams,
+        patch: &Patch<P>,
+    ) -> Result<Outcome, Error> {
+        let kind = K::kind(&()).into_owned();
+        let name = object.name_any();
+        let action = format!("apply {kind} {name}");
+        let stored: K = self
+            .patch(&action, observed, &name, parameters, patch)
+            .await?;
+        if has_desired_fields(&stored, object) {
+            Ok(Outcome::Done)
+        } else {
+            Err(Error::NotKept { kind, name })
+        }
+    }
+
+    /// Replaces an object, provided that it still has the resource version of `object`.
+    pub(crate) async fn replace<K: Namespaced>(
+        &self,
+        action: &str,
+        observed: &Observed,
+        object: &K,
+    ) -> Result<Outcome, Error> {
+        let api: Api<K> = self.api(observed);
+        let parameters = as_manager();
+        let name = object.name_any();
+        let mut object = object.clone();
+        Common::of(&observed.spec, &observed.names).add_to(object.meta_mut());
+        let write = async {
+            let written = api.replace(&name, &parameters, &object).await;
+            written.map_err(api_error(action))
+        };
+        within_lease(self.fence, action, write)
+            .await
+            .map(|_| Outcome::Done)
+    }
+
+    /// Deletes exactly this version of an object. Its dependents are deleted in the background.
+    pub(crate) async fn delete<K: Namespaced>(
+        &self,
+        observed: &Observed,
+        name: &str,
+        target: &ObjectVersion,
+    ) -> Result<Outcome, Error> {
+        let action = format!("delete {} {name}", K::kind(&()));
+        let api: Api<K> = self.api(observed);
+        let parameters = DeleteParams::background().preconditions(Preconditions {
+            uid: Some(target.uid.clone()),
+            resource_version: Some(target.resource_version.clone()),
+        });
+        let delete = async {
+            match api.delete(name, &parameters).await {
+                Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
+                response => response.map(|_| ()).map_err(api_error(&action)),
+            }
+        };
+        within_lease(self.fence, &action, delete)
+            .await
+            .map(|()| Outcome::Done)
+    }
+
+    /// Evicts exactly this pod. Returns `NotYet` if the PodDisruptionBudget refuses.
+    pub(super) async fn evict(
+        &self,
+        observed: &Observed,
+        name: &str,
+        pod: &ObjectVersion,
+    ) -> Result<Outcome, Error> {
+        let action = format!("evict pod {name}");
+        let api: Api<Pod> = self.api(observed);
+        // Built by hand, because kube's `evict` drops the preconditions.
+        let eviction = json!({
+            "apiVersion": "policy/v1",
+            "kind": "Eviction",
+            "metadata": { "name": name },
+            "deleteOptions": { "preconditions": {
+                "uid": pod.uid,
+                "resourceVersion": pod.resource_version,
+            } },
+        });
+        let parameters = PostParams::default();
+        let evict = async {
+            let request = api.create_subresource("eviction", name, &parameters, &eviction);
+            let response: kube::Result<Value> = request.await;
+            match response {
+                Ok(_) => Ok(Outcome::Done),
+                Err(kube::Error::Api(status)) if status.is_not_found() => Ok(Outcome::Done),
+                Err(kube::Error::Api(status)) if status.code == 429 => Ok(Outcome::NotYet),
+                Err(error) => Err(api_error(&action)(error)),
+            }
+        };
+        within_lease(self.fence, &action, evict).await
+    }
+
+    /// Sends a JSON merge patch.
+    pub(crate) async fn merge<K: Namespaced>(
+        &self,
+        action: &str,
+        observed: &Observed,
+        name: &str,
+        change: Value,
+    ) -> Result<Outcome, Error> {
+        let parameters = merge_params();
+        let change = Patch::Merge(&change);
+        let merged: Result<K, Error> = self
+            .patch(action, observed, name, &parameters, &change)
+            .await;
+        merged.map(|_| Outcome::Done)
+    }
+
+    /// Patches an object and returns the stored result.
+    async fn patch<K: Namespaced, P: Serialize + Debug>(
+        &self,
+        action: &str,
+        observed: &Observed,
+        name: &str,
+        parameters: &PatchParams,
+        patch: &Patch<P>,
+    ) -> Result<K, Error> {
+        let api: Api<K> = self.api(observed);
+        let change = async {
+            let changed = api.patch(name, parameters, patch).await;
+            changed.map_err(api_error(action))
+        };
+        within_lease(self.fence, action, change).await
+    }
+}
+
+/// Parameters to create or replace an object as the operator's field manager.
+pub(crate) fn as_manager() -> PostParams {
+    PostParams {
+        field_manager: Some(MANAGER.to_owned()),
+        ..PostParams::default()
+    }
+}
+
+/// Parameters to patch single fields as the operator's field manager.
+pub(crate) fn merge_params() -> PatchParams {
+    PatchParams {
+        field_manager: Some(MANAGER.to_owned()),
+        ..PatchParams::default()
+    }
+}
+
+/// Adds the UID and resource version of `target` to a patch, as preconditions.
+pub(crate) fn with_preconditions(target: &ObjectVersion, mut change: Value) -> Value {
+    let metadata = &mut change["metadata"];
+    if metadata.is_null() {
+        *metadata = json!({});
+    }
+    metadata["uid"] = json!(target.uid);
+    metadata["resourceVersion"] = json!(target.resource_version);
+    change
+}

@@ -1,0 +1,105 @@
+//! Executes the steps that call etcd: changes of membership and leadership, and maintenance.
+
+use std::future::Future;
+
+use planner::{names::DEFRAGMENTED, observed::Observed, plan::Step};
+use serde_json::json;
+
+use crate::{
+    Error,
+    etcd::{CallOutcome, Etcd},
+};
+
+use super::{Executor, Outcome, api::within_lease};
+
+impl<E: Etcd> Executor<'_, E> {
+    pub(super) async fn change_etcd(
+        &self,
+        observed: &Observed,
+        step: &Step,
+    ) -> Result<Outcome, Error> {
+        let voters = observed.voter_addresses(None);
+        match step {
+            Step::AddLearner(member) => {
+                let url = observed.names.peer_url(*member);
+                let call = self.etcd.add_learner(&voters, &url);
+                self.call_etcd("add the member as a learner", call).await
+            }
+            Step::Promote { id, .. } => {
+                let call = self.etcd.promote(&voters, *id);
+                self.call_etcd("promote the learner", call).await
+            }
+            Step::MoveMember { member, id } => {
+                let url = observed.names.desired_peer_url(*member);
+                let call = self.etcd.update_peer_url(&voters, *id, &url);
+                self.call_etcd("update the member's peer URL", call).await
+            }
+            Step::RemoveMember { member, id } => {
+                let other_voters = observed.voter_addresses(Some(*member));
+                let call = self.etcd.remove(&other_voters, *id);
+                self.call_etcd("remove the member from etcd's member list", call)
+                    .await
+            }
+            Step::MoveLeader { leader, to, .. } => {
+                let call = self.etcd.move_leader(leader, *to);
+                self.call_etcd("transfer leadership", call).await
+            }
+            Step::Compact(revision) => {
+                let call = self.etcd.compact(&voters, *revision);
+                self.call_etcd("compact the history", call).await
+            }
+            Step::Defragment {
+                member,
+                address,
+                volume,
+            } => self.defragment(observed, *member, address, volume).await,
+            Step::Disarm(alarm) => {
+                let call = self.etcd.disarm(&voters, *alarm);
+                self.call_etcd("disarm the alarm", call).await
+            }
+            Step::Downgrade(version) => {
+                let call = self.etcd.downgrade(&voters, version.as_deref());
+                self.call_etcd("enable or cancel the downgrade", call).await
+            }
+            _ => Ok(Outcome::NotYet),
+        }
+    }
+
+    /// Defragments a member, and records the time on its PVC.
+    async fn defragment(
+        &self,
+        observed: &Observed,
+        member: i64,
+        address: &str,
+        pvc_uid: &str,
+    ) -> Result<Outcome, Error> {
+        let call = self.etcd.defragment(address);
+        if self.call_etcd("defragment the member", call).await? == Outcome::NotYet {
+            return Ok(Outcome::NotYet);
+        }
+
+        // If this annotation is lost, the member is defragmented again, which only costs time. The patch names
+        // no resource version, because the PVC may have changed during the defragmentation.
+        let annotations = json!({ DEFRAGMENTED: observed.now.to_string() });
+        let change = json!({ "metadata": { "uid": pvc_uid, "annotations": annotations } });
+        let action = "record the defragmentation on the PVC";
+        self.patch_pvc(action, observed, member, change).await
+    }
+
+    async fn call_etcd(
+        &self,
+        action: &str,
+        call: impl Future<Output = Result<CallOutcome, String>>,
+    ) -> Result<Outcome, Error> {
+        let call = async {
+            call.await.map_err(|response| Error::Etcd {
+                action: action.to_owned(),
+                response,
+            })
+        };
+        Ok(match within_lease(self.fence, action, call).await? {
+            CallOutcome::Done => Outcome::Done,
+            CallOutcome::NotYet => Outcome::NotYet,
+        })
+    }
+}

@@ -1,0 +1,261 @@
+//! Executes the steps for a member's bootstrap record, StatefulSet and pod.
+
+use contract::Action;
+use jiff::Timestamp;
+use k8s_openapi::{
+    api::{
+        apps::v1::StatefulSet,
+        core::v1::{ConfigMap, Pod},
+    },
+    apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement},
+};
+use planner::{
+    desired::Desired,
+    names::{CLUSTER, CLUSTER_UID, MEMBER, Names, RECORD, SERVING, TEMPLATE_SINCE},
+    observed::Observed,
+    plan::{Facts, Step, departing_members, new_record},
+};
+use serde_json::{Value, json};
+
+use crate::{Error, etcd::Etcd};
+
+use super::{Executor, Outcome, api::with_preconditions};
+
+impl<E: Etcd> Executor<'_, E> {
+    /// Executes a step for the ConfigMap with a member's bootstrap record.
+    pub(super) async fn change_record(
+        &self,
+        observed: &Observed,
+        desired: &Desired<'_>,
+        step: &Step,
+    ) -> Result<Outcome, Error> {
+        match step {
+            Step::Hold(member) => {
+                let hold = new_record(&Facts::of(observed), *member, Action::Hold, None);
+                self.create(observed, desired.record(*member, &hold, None, None)?)
+                    .await
+            }
+            Step::WriteRecord {
+                member,
+                record,
+                volume_uid,
+                replaces,
+            } => {
+                let version = replaces.as_ref().map(|old| old.resource_version.as_str());
+                let config_map = desired.record(*member, record, volume_uid.as_deref(), version)?;
+                match replaces {
+                    Some(_) => {
+                        self.replace("write the bootstrap record", observed, &config_map)
+                            .await
+                    }
+                    None => self.create(observed, config_map).await,
+                }
+            }
+            Step::DeleteRecord { member, record } => {
+                self.delete::<ConfigMap>(observed, &observed.names.member(*member), record)
+                    .await
+            }
+            _ => Ok(Outcome::NotYet),
+        }
+    }
+
+    /// Executes a step for a member's StatefulSet.
+    pub(super) async fn change_stateful_set(
+        &self,
+        observed: &Observed,
+        desired: &Desired<'_>,
+        step: &Step,
+    ) -> Result<Outcome, Error> {
+        match step {
+            Step::CreateSet(member) => {
+                let set = build_stateful_set(
+                    observed,
+                    desired,
+                    *member,
+                    false,
+                    observed.should_stop(*member),
+                )?;
+                self.create(observed, set).await
+            }
+            Step::ReplaceSet { member, set } => {
+                let old = observed
+                    .members
+                    .get(member)
+                    .and_then(|member| member.set.as_ref());
+                let serving = old.is_some_and(|old| old.serving);
+                let stopped = old.is_some_and(|old| old.stopped);
+                let mut new = build_stateful_set(observed, desired, *member, serving, stopped)?;
+                new.metadata.uid = Some(set.uid.clone());
+                new.metadata.resource_version = Some(set.resource_version.clone());
+                self.replace("change the StatefulSet", observed, &new).await
+            }
+            Step::ServeSet { member, set } | Step::UnserveSet { member, set } => {
+                let serving = matches!(step, Step::ServeSet { .. }).then_some("true");
+                let template = json!({ "metadata": { "labels": { SERVING: serving } } });
+                let change = with_preconditions(set, json!({ "spec": { "template": template } }));
+                self.patch_stateful_set("label the pod template", observed, *member, change)
+                    .await
+            }
+            Step::ScaleSet {
+                member,
+                set,
+                stopped,
+            } => {
+                let change =
+                    with_preconditions(set, json!({ "spec": { "replicas": i32::from(!stopped) } }));
+                self.patch_stateful_set("scale the StatefulSet", observed, *member, change)
+                    .await
+            }
+            Step::DeleteSet { member, set } => {
+                self.delete::<StatefulSet>(observed, &observed.names.member(*member), set)
+                    .await
+            }
+            _ => Ok(Outcome::NotYet),
+        }
+    }
+
+    async fn patch_stateful_set(
+        &self,
+        action: &str,
+        observed: &Observed,
+        member: i64,
+        change: Value,
+    ) -> Result<Outcome, Error> {
+        self.merge::<StatefulSet>(action, observed, &observed.names.member(member), change)
+            .await
+    }
+
+    /// Executes a step for a member's pod.
+    pub(super) async fn change_pod(
+        &self,
+        observed: &Observed,
+        step: &Step,
+    ) -> Result<Outcome, Error> {
+        let names = &observed.names;
+        match step {
+            Step::Announce {
+                member,
+                record,
+                pod,
+            } => {
+                self.annotate_pod(observed, *member, pod, json!({ RECORD: record }))
+                    .await
+            }
+            Step::ServePod { member, pod } | Step::UnservePod { member, pod } => {
+                let serving = matches!(step, Step::ServePod { .. }).then_some("true");
+                let change = json!({ "metadata": { "uid": pod, "labels": { SERVING: serving } } });
+                self.merge::<Pod>("label the pod", observed, &names.pod(*member), change)
+                    .await
+            }
+            Step::EvictPod { member, pod } => self.evict(observed, &names.pod(*member), pod).await,
+            Step::DeletePod { member, pod } => {
+                self.delete::<Pod>(observed, &names.pod(*member), pod).await
+            }
+            _ => Ok(Outcome::NotYet),
+        }
+    }
+
+    pub(super) async fn annotate_pod(
+        &self,
+        observed: &Observed,
+        member: i64,
+        pod_uid: &str,
+        annotations: Value,
+    ) -> Result<Outcome, Error> {
+        let change = json!({ "metadata": { "uid": pod_uid, "annotations": annotations } });
+        self.merge::<Pod>(
+            "annotate the pod",
+            observed,
+            &observed.names.pod(member),
+            change,
+        )
+        .await
+    }
+}
+
+/// A member's StatefulSet, with the volumes that the member has, as it is created or replaced now.
+fn build_stateful_set(
+    observed: &Observed,
+    desired: &Desired<'_>,
+    member: i64,
+    serving: bool,
+    stopped: bool,
+) -> Result<StatefulSet, Error> {
+    let mut set = desired.set(member, serving, stopped)?;
+    let pod = set.spec.as_mut().and_then(|set| set.template.spec.as_mut());
+    if let Some(pod) = pod.filter(|_| observed.has_wal_volume(member)) {
+        desired.mount_wal(member, pod);
+    }
+    let set = with_template_time(set, observed.now);
+    let departing = departing_members(&Facts::of(observed));
+    Ok(excluding_departing(set, &observed.names, &departing))
+}
+
+/// Annotates the pod template with the time at which it was written.
+fn with_template_time(mut set: StatefulSet, now: Timestamp) -> StatefulSet {
+    let spec = set.spec.as_mut();
+    if let Some(pod) = spec.and_then(|spec| spec.template.metadata.as_mut()) {
+        let annotations = pod.annotations.get_or_insert_default();
+        annotations.insert(TEMPLATE_SINCE.to_owned(), now.to_string());
+    }
+    set
+}
+
+/// Excludes departing members from the anti-affinity and topology spread of the pod template. Otherwise the node of a
+/// departing member would count as taken, and its successor would permanently share a node with another member. Member
+/// numbers are never reused, so the exclusion can stay in the template.
+fn excluding_departing(mut set: StatefulSet, names: &Names, departing: &[i64]) -> StatefulSet {
+    let pod = set
+        .spec
+        .as_mut()
+        .and_then(|spec| spec.template.spec.as_mut());
+    let Some(pod) = pod.filter(|_| !departing.is_empty()) else {
+        return set;
+    };
+
+    let affinity = pod
+        .affinity
+        .as_mut()
+        .and_then(|affinity| affinity.pod_anti_affinity.as_mut());
+    let (preferred, required) = affinity.map_or_else(Default::default, |affinity| {
+        (
+            affinity
+                .preferred_during_scheduling_ignored_during_execution
+                .as_mut(),
+            affinity
+                .required_during_scheduling_ignored_during_execution
+                .as_mut(),
+        )
+    });
+    let preferred = preferred
+        .into_iter()
+        .flatten()
+        .map(|weighted| &mut weighted.pod_affinity_term.label_selector);
+    let required = required.into_iter().flatten();
+    let spread = pod.topology_spread_constraints.iter_mut().flatten();
+    let selectors = preferred
+        .chain(required.map(|term| &mut term.label_selector))
+        .chain(spread.map(|constraint| &mut constraint.label_selector));
+
+    let numbers: Vec<String> = departing.iter().map(i64::to_string).collect();
+    // Members of other clusters, which a configured term may select, have the same numbers.
+    let selects_this_cluster = |selector: &&mut LabelSelector| {
+        selector.match_labels.iter().flatten().any(|(key, value)| {
+            (key == CLUSTER && *value == names.cluster)
+                || (key == CLUSTER_UID && *value == names.uid)
+        })
+    };
+
+    for selector in selectors.flatten().filter(selects_this_cluster) {
+        let others = LabelSelectorRequirement {
+            key: MEMBER.to_owned(),
+            operator: "NotIn".to_owned(),
+            values: Some(numbers.clone()),
+        };
+        selector
+            .match_expressions
+            .get_or_insert_default()
+            .push(others);
+    }
+    set
+}

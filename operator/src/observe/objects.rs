@@ -1,0 +1,297 @@
+//! Lists the objects with a cluster's label, and sorts them into [`Observed`]. Objects that have one of the cluster's
+//! names but do not belong to it are recorded as foreign.
+
+use crds::status::TlsStatus;
+use k8s_openapi::{
+    api::{
+        apps::v1::StatefulSet,
+        core::v1::{ConfigMap, PersistentVolumeClaim, Pod, Secret, Service},
+        networking::v1::NetworkPolicy,
+        policy::v1::PodDisruptionBudget,
+    },
+    apimachinery::pkg::{apis::meta::v1::ObjectMeta, util::intstr::IntOrString},
+};
+use kube::{Client, Resource, ResourceExt};
+use planner::{
+    common::{Kind, is_affected},
+    desired::{Desired, has_desired_fields, resource_requests},
+    metadata::{ObjectVersion, annotation, is_labelled},
+    names::{self, Names, TlsMode},
+    observed::{
+        Budget, Observed, Policy,
+        certificates::pod_tls_mode,
+        member::{find_wal_pvc, parse_pvc, parse_record, parse_stateful_set},
+        pod::parse_pod,
+    },
+};
+
+use crate::Error;
+
+use super::{backups::record_staged, list};
+
+/// Reads the objects with the cluster's label. Returns the pods that are not members.
+pub(super) async fn read_objects(
+    client: &Client,
+    desired: &Desired<'_>,
+    observed: &mut Observed,
+) -> Result<Vec<Pod>, Error> {
+    let names = desired.names;
+    let (sets, secrets, volumes, config_maps, pods, services, budgets, policies) = tokio::try_join!(
+        list::<StatefulSet>(client, names, "StatefulSets"),
+        list_secrets(client, names, observed.status.tls.as_ref()),
+        list::<PersistentVolumeClaim>(client, names, "PVCs"),
+        list::<ConfigMap>(client, names, "ConfigMaps"),
+        list::<Pod>(client, names, "pods"),
+        list::<Service>(client, names, "Services"),
+        list::<PodDisruptionBudget>(client, names, "PodDisruptionBudgets"),
+        list::<NetworkPolicy>(client, names, "NetworkPolicies"),
+    )?;
+    let (member_pods, other_pods) = pods
+        .into_iter()
+        .partition(|pod| member_of_pod(pod, names).is_some());
+    let objects = Objects {
+        sets,
+        secrets,
+        volumes,
+        config_maps,
+        member_pods,
+        services,
+        budgets,
+        policies,
+    };
+
+    objects.check_common_metadata(names, observed);
+    objects.infer_settings(names, observed);
+    objects.record_members(names, observed);
+    for service in &objects.services {
+        record_service(service, desired, observed)?;
+    }
+    for budget in &objects.budgets {
+        record_budget(budget, desired, observed)?;
+    }
+    for policy in &objects.policies {
+        record_policy(policy, desired, observed)?;
+    }
+    observed.foreign.sort();
+    Ok(other_pods)
+}
+
+/// The objects with the cluster's name in their label. Some may be of an earlier cluster with that name.
+struct Objects {
+    sets: Vec<StatefulSet>,
+    secrets: Vec<Secret>,
+    volumes: Vec<PersistentVolumeClaim>,
+    config_maps: Vec<ConfigMap>,
+    member_pods: Vec<Pod>,
+    services: Vec<Service>,
+    budgets: Vec<PodDisruptionBudget>,
+    policies: Vec<NetworkPolicy>,
+}
+
+impl Objects {
+    /// Finds the first object whose common labels or annotations differ from the spec.
+    fn check_common_metadata(&self, names: &Names, observed: &mut Observed) {
+        let all = of_kind(Kind::StatefulSet, &self.sets)
+            .chain(of_kind(Kind::Secret, &self.secrets))
+            .chain(of_kind(Kind::PersistentVolumeClaim, &self.volumes))
+            .chain(of_kind(Kind::ConfigMap, &self.config_maps))
+            .chain(of_kind(Kind::Service, &self.services))
+            .chain(of_kind(Kind::PodDisruptionBudget, &self.budgets))
+            .chain(of_kind(Kind::NetworkPolicy, &self.policies));
+        let is_managed_name = |name: &str| {
+            names.is_reserved(name)
+                || names.number_of_wal_volume(name).is_some()
+                || name == names.archiver()
+                || name == names.archiver_secret()
+                || name == names.access_config_map()
+        };
+        for (kind, metadata) in all {
+            // A user's copy of one of these objects has the same labels.
+            if is_affected(&observed.spec, metadata)
+                && is_labelled(metadata, names)
+                && metadata.name.as_deref().is_some_and(is_managed_name)
+            {
+                observed.check_common_metadata(kind, metadata);
+            }
+        }
+    }
+
+    /// Determines the resource requests, the identity and the TLS mode. The objects decide if the status was lost.
+    fn infer_settings(&self, names: &Names, observed: &mut Observed) {
+        let sets = with_cluster_uid(&self.sets, names);
+        let volumes = with_cluster_uid(&self.volumes, names);
+        observed.status.requests = resource_requests(&observed.status, &sets);
+
+        let identity = volumes
+            .iter()
+            .find_map(|volume| annotation(&volume.metadata, names::IDENTITY));
+        if let Some(identity) = identity {
+            observed.names.identity = identity;
+        }
+
+        let template_modes = sets
+            .iter()
+            .filter_map(|set| Some(&set.spec.as_ref()?.template))
+            .map(|pod| pod_tls_mode(pod.metadata.as_ref(), pod.spec.as_ref()));
+        let pod_modes = with_cluster_uid(&self.member_pods, names)
+            .into_iter()
+            .map(|pod| pod_tls_mode(Some(&pod.metadata), pod.spec.as_ref()));
+        let mut tls_modes: Vec<TlsMode> = template_modes.chain(pod_modes).collect();
+        if tls_modes.is_empty() {
+            // An adopted cluster has only its PVCs.
+            tls_modes.extend(
+                volumes
+                    .iter()
+                    .filter_map(|volume| TlsMode::read(volume.annotations())),
+            );
+        }
+        let has_secrets = !with_cluster_uid(&self.secrets, names).is_empty();
+        let is_new = volumes.is_empty() && with_cluster_uid(&self.config_maps, names).is_empty();
+        observed.infer_tls_mode(&tls_modes, has_secrets, is_new);
+    }
+
+    /// Records the objects of the members, and the certificates.
+    fn record_members(&self, names: &Names, observed: &mut Observed) {
+        for secret in &self.secrets {
+            if observed.is_owned("Secret", &secret.metadata) {
+                observed.pki.record_secret(names, secret);
+            }
+        }
+        for set in &self.sets {
+            if let Some(member) = observed.member_if_owned("StatefulSet", &set.metadata) {
+                member.set = Some(parse_stateful_set(set));
+            }
+        }
+
+        for pvc in &self.volumes {
+            // A PVC that outlives the cluster has no owner reference, so its label identifies its cluster.
+            let mut volume = parse_pvc(pvc, &names.uid);
+            volume.wal = find_wal_pvc(pvc, &self.volumes, names);
+            if record_staged(observed, pvc, &volume) {
+                continue;
+            }
+            if volume.retired_by.is_some() && is_labelled(&pvc.metadata, names) {
+                let number = names.member_number(&pvc.name_any());
+                observed
+                    .retired
+                    .extend(number.map(|number| (number, volume)));
+            } else if let Some(member) =
+                observed.member_if_labelled("PersistentVolumeClaim", &pvc.metadata)
+            {
+                member.volume = Some(volume);
+            }
+        }
+
+        for config_map in &self.config_maps {
+            if let Some(member) = observed.member_if_owned("ConfigMap", &config_map.metadata) {
+                member.record = Some(parse_record(config_map));
+            } else if is_labelled(&config_map.metadata, names) {
+                observed.pki.record_ca_bundles(names, config_map);
+            }
+        }
+
+        for pod in with_cluster_uid(&self.member_pods, names) {
+            if let Some(number) = member_of_pod(pod, names) {
+                let member = observed.members.entry(number).or_default();
+                let mut parsed = parse_pod(pod);
+                if let Some(set) = &member.set {
+                    parsed.inherit_spec_hash(&set.template);
+                }
+                member.pod = Some(parsed);
+                observed.pki.record_pod(number, &pod.metadata);
+            }
+        }
+    }
+}
+
+/// The objects with this cluster's UID in their label, and so not of an earlier cluster with the same name.
+fn with_cluster_uid<'a, K: Resource>(objects: &'a [K], names: &Names) -> Vec<&'a K> {
+    objects
+        .iter()
+        .filter(|object| is_labelled(object.meta(), names))
+        .collect()
+}
+
+fn member_of_pod(pod: &Pod, names: &Names) -> Option<i64> {
+    names.member_number(pod.name_any().strip_suffix("-0")?)
+}
+
+fn record_policy(
+    policy: &NetworkPolicy,
+    desired: &Desired<'_>,
+    observed: &mut Observed,
+) -> Result<(), Error> {
+    let names = desired.names;
+    let compare_with = |desired: NetworkPolicy| Policy {
+        is_up_to_date: has_desired_fields(policy, &desired),
+        preconditions: ObjectVersion::of(&policy.metadata),
+    };
+    if observed.is_owned("NetworkPolicy", &policy.metadata)
+        && policy.name_any() == names.network_policy()
+    {
+        observed.network_policy = Some(compare_with(desired.network_policy()?));
+    } else if is_labelled(&policy.metadata, names) && policy.name_any() == names.archiver() {
+        observed.backups.policy = Some(compare_with(desired.backup_policy()?));
+    }
+    Ok(())
+}
+
+fn record_service(
+    service: &Service,
+    desired: &Desired<'_>,
+    observed: &mut Observed,
+) -> Result<(), Error> {
+    if !observed.is_owned("Service", &service.metadata) {
+        return Ok(());
+    }
+    let name = service.name_any();
+    if name == desired.names.peer_service() {
+        observed.peer_service = Some(has_desired_fields(service, &desired.peer_service()?));
+    } else if name == desired.names.client_service() {
+        observed.client_service = Some(has_desired_fields(service, &desired.client_service()?));
+    }
+    Ok(())
+}
+
+fn record_budget(
+    budget: &PodDisruptionBudget,
+    desired: &Desired<'_>,
+    observed: &mut Observed,
+) -> Result<(), Error> {
+    if !observed.is_owned("PodDisruptionBudget", &budget.metadata)
+        || budget.name_any() != desired.names.disruption_budget()
+    {
+        return Ok(());
+    }
+    let available = budget
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.min_available.clone());
+    let min_available = match available {
+        Some(IntOrString::Int(number)) => number,
+        _ => 0,
+    };
+    observed.budget = Some(Budget {
+        min_available,
+        is_up_to_date: has_desired_fields(budget, &desired.disruption_budget(min_available)?),
+        preconditions: ObjectVersion::of(&budget.metadata),
+    });
+    Ok(())
+}
+
+fn of_kind<K: Resource>(kind: Kind, objects: &[K]) -> impl Iterator<Item = (Kind, &ObjectMeta)> {
+    objects.iter().map(move |object| (kind, object.meta()))
+}
+
+/// Lists the Secrets of a cluster that uses TLS, or may use it.
+async fn list_secrets(
+    client: &Client,
+    names: &Names,
+    stored: Option<&TlsStatus>,
+) -> Result<Vec<Secret>, Error> {
+    if stored.is_some_and(|stored| !stored.enabled && stored.change.is_none()) {
+        Ok(Vec::new())
+    } else {
+        list(client, names, "Secrets").await
+    }
+}
