@@ -30,7 +30,7 @@ fn crd_files_are_up_to_date() {
 
 #[test]
 fn the_api_reference_is_up_to_date() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/api.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/crds.md");
     let page = fs::read_to_string(path).unwrap();
     assert!(
         page == crds::reference::page(),

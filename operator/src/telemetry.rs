@@ -475,7 +475,7 @@ mod tests {
             ));
         }
 
-        let page = include_str!("../../docs/metrics.md");
+        let page = include_str!("../../docs/reference/operator-metrics.md");
         let documented: Vec<&str> = page
             .lines()
             // The server's tests check the archiver's metrics.
@@ -484,7 +484,7 @@ mod tests {
         assert_eq!(
             documented,
             rows,
-            "docs/metrics.md wants these rows:\n{}",
+            "docs/reference/operator-metrics.md wants these rows:\n{}",
             rows.join("\n")
         );
     }
