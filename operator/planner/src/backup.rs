@@ -1,0 +1,206 @@
+//! The steps of backups and restores ([`Step`]), and the objects that request them ([`Request`]).
+//!
+//! The operator never opens an archive. Pods that run `cairn backup` do: the archiver, and one pod for each task. The
+//! decisions are in `plan/backup.rs` and `plan/restore.rs`, the objects in `desired/backup.rs`.
+
+use std::{fmt::Debug, time::Duration};
+
+use crds::{
+    EtcdBackup, EtcdRestore,
+    backup::Moment,
+    requests::{BackupPhase, RestorePhase},
+};
+use jiff::Timestamp;
+use kube::{Resource, ResourceExt, core::NamespaceResourceScope};
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::{
+    archive::Location,
+    event::EventType,
+    metadata::ObjectVersion,
+    names::BASE,
+    observed::backups::{Progress, Task},
+};
+
+/// When a task that keeps a new cluster from starting is run again.
+const RETRY_AFTER: Duration = Duration::from_secs(120);
+
+/// The scheduled base that an EtcdBackup represents; `None` for an on-demand backup.
+pub(crate) fn represented_base(backup: &EtcdBackup) -> Option<&String> {
+    backup.annotations().get(BASE)
+}
+
+/// The step that deletes a task, so that it runs again; `None` until it ended long enough ago.
+pub(crate) fn retry_task(task: &Task, name: &str, now: Timestamp) -> Option<Step> {
+    let ended = task.pod.since.or(task.pod.created)?;
+    let is_due = !task.pod.deleting && ended.checked_add(RETRY_AFTER).ok()? <= now;
+    is_due.then(|| Step::DeleteTask(name.to_owned(), task.pod.preconditions.clone()))
+}
+
+/// A step of a backup or restore. Each has one effect.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Step {
+    /// Create the PVC of the archive.
+    CreateArchiveVolume,
+    /// Expand the PVC of the archive.
+    ExpandArchiveVolume(ObjectVersion),
+    /// Create or update the NetworkPolicy of the archiver and the tasks.
+    WritePolicy,
+    /// Delete that NetworkPolicy.
+    DeletePolicy(ObjectVersion),
+    /// Create or update the archiver.
+    WriteArchiver,
+    /// Delete the archiver.
+    DeleteArchiver(ObjectVersion),
+    /// Add or remove the finalizer for the final backup.
+    SetFinalizer(bool),
+    /// Create the pod with this name, which finds out whether the archive has a backup.
+    CheckArchive(String),
+    /// Create the pod with this name, which takes a base.
+    StartBackup(String),
+    /// Create the pod that restores a moment to a member's PVC.
+    StartRestore {
+        /// The member.
+        member: i64,
+        /// The archive.
+        from: Location,
+        /// The moment.
+        to: Moment,
+        /// Whether to keep the users of the newest moment in the archive.
+        keep_users: bool,
+    },
+    /// Delete the pod of a task.
+    DeleteTask(String, ObjectVersion),
+    /// Create an EtcdBackup with this name, for this scheduled base or as a request.
+    CreateRequest(String, Option<String>),
+    /// Delete the EtcdBackup of a scheduled base.
+    DeleteRequest(String, ObjectVersion),
+    /// Write the status of an EtcdBackup.
+    ReportBackup(Box<EtcdBackup>),
+    /// Write the status of an EtcdRestore.
+    ReportRestore(Box<EtcdRestore>),
+    /// Create the PVC of the member that is restored.
+    BeginRestore(i64, Progress),
+    /// Record the next phase on that PVC. `None` turns it into an ordinary member PVC.
+    AdvanceRestore(i64, ObjectVersion, Option<Progress>),
+    /// Remove the old cluster's ID from a retired PVC.
+    ForgetClusterId(i64, ObjectVersion),
+}
+
+impl Step {
+    /// The step's name, for logs and metrics.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::CreateArchiveVolume => "CreateArchiveVolume",
+            Self::ExpandArchiveVolume(_) => "ExpandArchiveVolume",
+            Self::WritePolicy => "WriteBackupPolicy",
+            Self::DeletePolicy(_) => "DeleteBackupPolicy",
+            Self::WriteArchiver => "WriteArchiver",
+            Self::DeleteArchiver(_) => "DeleteArchiver",
+            Self::SetFinalizer(_) => "SetFinalizer",
+            Self::CheckArchive(_) => "CheckArchive",
+            Self::StartBackup(_) => "StartBackup",
+            Self::StartRestore { .. } => "StartRestore",
+            Self::DeleteTask(..) => "DeleteTask",
+            Self::CreateRequest(..) => "CreateEtcdBackup",
+            Self::DeleteRequest(..) => "DeleteEtcdBackup",
+            Self::ReportBackup(_) => "ReportBackup",
+            Self::ReportRestore(_) => "ReportRestore",
+            Self::BeginRestore(..) => "BeginRestore",
+            Self::AdvanceRestore(..) => "AdvanceRestore",
+            Self::ForgetClusterId(..) => "ForgetClusterID",
+        }
+    }
+
+    /// The event after this step, if there is one: its kind, reason and note.
+    pub fn event(&self) -> Option<(EventType, &'static str, String)> {
+        match self {
+            Self::ReportBackup(backup) if backup.phase() == BackupPhase::Failed => {
+                let message = backup.status.as_ref()?.message.as_ref()?;
+                Some((
+                    EventType::Warning,
+                    "BackupFailed",
+                    format!("EtcdBackup {}: {message}", backup.name_any()),
+                ))
+            }
+            Self::ReportRestore(restore) => {
+                let (kind, reason) = match restore.phase() {
+                    RestorePhase::Failed => (EventType::Warning, "RestoreFailed"),
+                    RestorePhase::Completed => (EventType::Normal, "Restored"),
+                    _ => (EventType::Normal, "Restoring"),
+                };
+                let message = &restore.status.as_ref()?.message;
+                Some((
+                    kind,
+                    reason,
+                    format!("EtcdRestore {}: {message}", restore.name_any()),
+                ))
+            }
+            // Before any old member stops, and also for a new cluster, which has no EtcdRestore.
+            Self::AdvanceRestore(_, _, Some(progress))
+                if progress.phase == RestorePhase::Stopping =>
+            {
+                Some((EventType::Warning, "RestoreInexact", progress.warnings()?))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Why a request for a cluster without backups fails.
+pub const NO_BACKUP: &str = "the cluster has no spec.backup: set it, and create this object again";
+
+/// An EtcdBackup or an EtcdRestore.
+pub trait Request:
+    Resource<DynamicType = (), Scope = NamespaceResourceScope>
+    + Clone
+    + Debug
+    + Serialize
+    + DeserializeOwned
+    + Send
+    + Sync
+    + 'static
+{
+    /// The name of its cluster.
+    fn cluster(&self) -> &str;
+    /// Whether it has not started.
+    fn is_pending(&self) -> bool;
+    /// Returns a copy with the phase `Failed` and this message.
+    fn with_failure(&self, message: &str) -> Box<Self>;
+}
+
+impl Request for EtcdBackup {
+    fn cluster(&self) -> &str {
+        &self.spec.cluster
+    }
+
+    fn is_pending(&self) -> bool {
+        self.phase() == BackupPhase::Pending
+    }
+
+    fn with_failure(&self, message: &str) -> Box<Self> {
+        let mut failed = Box::new(self.clone());
+        let status = failed.status.get_or_insert_default();
+        status.phase = BackupPhase::Failed;
+        status.message = Some(message.to_owned());
+        failed
+    }
+}
+
+impl Request for EtcdRestore {
+    fn cluster(&self) -> &str {
+        &self.spec.cluster
+    }
+
+    fn is_pending(&self) -> bool {
+        self.phase() == RestorePhase::Pending
+    }
+
+    fn with_failure(&self, message: &str) -> Box<Self> {
+        let mut failed = Box::new(self.clone());
+        let status = failed.status.get_or_insert_default();
+        status.phase = RestorePhase::Failed;
+        status.message = message.to_owned();
+        failed
+    }
+}

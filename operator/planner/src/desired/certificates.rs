@@ -1,0 +1,147 @@
+//! Builds the objects that hold certificates, and the volume, mount and flags with which a pod uses them.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::{
+    ByteString,
+    api::core::v1::{ConfigMap, Secret},
+};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use crate::{
+    names::{DESIRED_HASH, SINCE, Side},
+    pki::CaBundles,
+};
+
+use super::{Desired, SpecError, parse_object};
+
+/// The name of a pod's certificate volume.
+pub(crate) const VOLUME: &str = "certificates";
+/// Its mount path. No subPath is used: the kubelet never refreshes a file that is mounted alone.
+const FOLDER: &str = "/certificates";
+/// The server's user reads the files through its group.
+const MODE: i32 = 0o440;
+
+/// File contents by file name.
+pub type Files = BTreeMap<String, String>;
+
+/// The data of a Secret with these files.
+pub fn secret_data(files: &Files) -> BTreeMap<String, ByteString> {
+    files
+        .iter()
+        .map(|(name, text)| (name.clone(), ByteString(text.clone().into_bytes())))
+        .collect()
+}
+
+/// A hash of the files that the operator writes into a member's Secret, to detect manual edits. Entries that others add
+/// are ignored.
+pub fn digest(data: &BTreeMap<String, ByteString>) -> String {
+    let is_managed = |name: &str| {
+        let stem = name.strip_suffix(".crt").or(name.strip_suffix(".key"));
+        Side::ALL
+            .iter()
+            .any(|side| name == side.bundle_file() || stem == Some(side.leaf()))
+    };
+    let mut hash = Sha256::new();
+    for (name, bytes) in data.iter().filter(|(name, _)| is_managed(name)) {
+        for part in [name.as_bytes(), &bytes.0] {
+            hash.update((part.len() as u64).to_be_bytes());
+            hash.update(part);
+        }
+    }
+    hex::encode(&hash.finalize()[..8])
+}
+
+impl Desired<'_> {
+    /// A Secret that the cluster owns.
+    pub fn secret(
+        &self,
+        name: String,
+        r#type: &str,
+        annotations: &BTreeMap<&str, String>,
+        files: &Files,
+    ) -> Result<Secret, SpecError> {
+        let mut metadata = self.metadata(name, &self.names.labels());
+        metadata["annotations"] = json!(annotations);
+        parse_object(
+            "the Secret",
+            json!({ "metadata": metadata, "type": r#type, "data": secret_data(files) }),
+        )
+    }
+
+    /// The Secret with a member's certificates.
+    pub fn certificates(&self, number: i64, files: &Files) -> Result<Secret, SpecError> {
+        let annotations = BTreeMap::from([(DESIRED_HASH, digest(&secret_data(files)))]);
+        let name = self.names.certificates(number);
+        self.secret(name, "Opaque", &annotations, files)
+    }
+
+    /// The ConfigMap with the CA bundles.
+    pub fn ca_config_map(&self, trust: &CaBundles) -> Result<ConfigMap, SpecError> {
+        let mut metadata = self.metadata(self.names.ca_config_map(), &self.names.labels());
+        metadata["annotations"] = bundle_annotations(trust);
+        parse_object(
+            "the CA bundle",
+            json!({ "metadata": metadata, "data": bundle_files(trust) }),
+        )
+    }
+
+    /// The projected volume with a member's certificates and the CA bundles.
+    pub(crate) fn certificates_volume(&self, number: i64) -> Value {
+        let items: Vec<Value> = Side::ALL
+            .into_iter()
+            .map(Side::leaf)
+            .flat_map(|leaf| ["crt", "key"].map(|extension| format!("{leaf}.{extension}")))
+            .map(|file| json!({ "key": file, "path": file }))
+            .collect();
+        let secret = json!({ "name": self.names.certificates(number), "items": items });
+        let trust = json!({ "name": self.names.ca_config_map() });
+        json!({
+            "name": VOLUME,
+            "projected": {
+                "defaultMode": MODE,
+                "sources": [{ "secret": secret }, { "configMap": trust }],
+            },
+        })
+    }
+
+    /// The mount of that volume in the server's container.
+    pub(crate) fn certificates_mount(&self) -> Value {
+        json!({ "name": VOLUME, "mountPath": FOLDER, "readOnly": true })
+    }
+
+    /// The server's flags for mutual TLS. A peer's address is not checked against its certificate. That would need
+    /// forward and reverse DNS, which lag behind pods, and only members have certificates of the peer CA.
+    pub(crate) fn certificates_flags(&self) -> Vec<String> {
+        let file = |flag: &str, name: &str| format!("--{flag}={FOLDER}/{name}");
+        vec![
+            file("cert-file", "server.crt"),
+            file("key-file", "server.key"),
+            file("trusted-ca-file", Side::Client.bundle_file()),
+            "--client-cert-auth=true".to_owned(),
+            file("peer-cert-file", "peer.crt"),
+            file("peer-key-file", "peer.key"),
+            file("peer-trusted-ca-file", Side::Peer.bundle_file()),
+            "--peer-client-cert-auth=true".to_owned(),
+            "--peer-skip-client-san-verification=true".to_owned(),
+        ]
+    }
+}
+
+/// The annotations of the ConfigMap with the CA bundles.
+pub fn bundle_annotations(trust: &CaBundles) -> Value {
+    let since = trust.since.map(|since| (SINCE, since.to_string()));
+    json!(since.into_iter().collect::<BTreeMap<&str, String>>())
+}
+
+/// The data of the ConfigMap with the CA bundles.
+pub fn bundle_files(trust: &CaBundles) -> Files {
+    let files = Side::ALL.map(|side| {
+        (
+            side.bundle_file().to_owned(),
+            trust.for_side(side).to_owned(),
+        )
+    });
+    files.into()
+}

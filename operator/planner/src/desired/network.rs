@@ -1,0 +1,406 @@
+//! Builds the NetworkPolicies of members and backup pods.
+
+use std::collections::BTreeSet;
+
+use http::Uri;
+use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer};
+use serde_json::{Value, json};
+
+use crate::{
+    archive::bootstrap_source,
+    names::{
+        ARCHIVER_COMPONENT, CLIENT_PORT, CLUSTER_UID, COMPONENT, METRICS_PORT, PEER_PORT,
+        TASK_COMPONENT,
+    },
+};
+
+use super::{Desired, SpecError, annotate_desired_hash, parse_object, value};
+
+/// DNS ports. OpenShift's DNS servers listen on the second one.
+const DNS_PORTS: [i32; 2] = [53, 5353];
+const HTTP_PORT: i32 = 80;
+const HTTPS_PORT: i32 = 443;
+
+fn tcp_ports(ports: &[i32]) -> Value {
+    ports
+        .iter()
+        .map(|port| json!({ "protocol": "TCP", "port": port }))
+        .collect()
+}
+
+fn dns_rule() -> Value {
+    let dns = DNS_PORTS.iter().flat_map(|port| {
+        ["UDP", "TCP"].map(|protocol| json!({ "protocol": protocol, "port": port }))
+    });
+    json!({ "ports": dns.collect::<Vec<Value>>() })
+}
+
+impl Desired<'_> {
+    fn operator_peer(&self) -> Value {
+        // The operator's chart sets these labels on its pods regardless of its values.
+        json!({
+            "namespaceSelector": {
+                "matchLabels": { "kubernetes.io/metadata.name": self.settings.namespace },
+            },
+            "podSelector": { "matchLabels": {
+                "app.kubernetes.io/part-of": "cairn",
+                "app.kubernetes.io/component": "operator",
+            } },
+        })
+    }
+
+    /// Selects the backup and restore pods.
+    fn backup_selector(&self) -> Value {
+        json!({
+            "matchLabels": { CLUSTER_UID: self.names.uid },
+            "matchExpressions": [
+                { "key": COMPONENT, "operator": "In", "values": [ARCHIVER_COMPONENT, TASK_COMPONENT] },
+            ],
+        })
+    }
+
+    /// The NetworkPolicy of backup and restore pods. A policy cannot name a host, so it allows the ports of the store
+    /// and its proxy at any address.
+    pub fn backup_policy(&self) -> Result<NetworkPolicy, SpecError> {
+        let spec = self.spec;
+        let backup_bucket = spec.backup.as_ref().and_then(|backup| backup.s3.as_ref());
+        let source_bucket =
+            bootstrap_source(spec).and_then(|source_bucket| source_bucket.s3.as_ref());
+
+        let members = json!({ "podSelector": { "matchLabels": self.names.pod_selector() } });
+        let mut egress = vec![
+            json!({ "to": [members], "ports": tcp_ports(&[CLIENT_PORT]) }),
+            dns_rule(),
+        ];
+        for bucket in backup_bucket.into_iter().chain(source_bucket) {
+            let url: Option<Uri> = bucket.endpoint.as_ref().and_then(|url| url.parse().ok());
+            let port = url.map(|url| url.port_u16().map_or(HTTP_PORT, i32::from));
+            // HTTPS is also needed for the token service of a web identity.
+            let mut ports: Vec<i32> = port.into_iter().chain([HTTPS_PORT]).collect();
+            let proxy: Option<Uri> = bucket
+                .proxy
+                .as_ref()
+                .and_then(|proxy| proxy.url.parse().ok());
+            ports.extend(proxy.map(|url| url.port_u16().map_or(HTTP_PORT, i32::from)));
+            egress.push(json!({ "ports": tcp_ports(&ports) }));
+        }
+        if !spec.network_policy.egress_to.is_empty() {
+            egress.push(json!({ "to": value(&spec.network_policy.egress_to) }));
+        }
+
+        let scrapers: Vec<Value> = match &spec.network_policy.metrics_from[..] {
+            [] => vec![json!({ "namespaceSelector": {} })],
+            peers => peers
+                .iter()
+                .map(value)
+                .chain([self.operator_peer()])
+                .collect(),
+        };
+
+        let mut policy = json!({
+            "metadata": self.metadata(self.names.archiver(), &self.names.labels()),
+            "spec": {
+                "podSelector": self.backup_selector(),
+                "policyTypes": ["Ingress", "Egress"],
+                "ingress": [{ "from": scrapers, "ports": tcp_ports(&[METRICS_PORT]) }],
+                "egress": egress,
+            },
+        });
+        annotate_desired_hash(&mut policy);
+        parse_object("the NetworkPolicy of backups", policy)
+    }
+
+    /// The ports of the issuers whose keys members fetch, and of the collector of their audit stream. A discovery
+    /// document may name a key set on another host, which has the default port as a rule.
+    fn external_ports(&self) -> Vec<i32> {
+        let issuers = self.spec.auth.iter().flat_map(|auth| &auth.issuers);
+        let ports = issuers
+            .filter(|issuer| issuer.jwks.is_none())
+            .flat_map(|issuer| {
+                let url: Option<Uri> = issuer
+                    .jwks_url
+                    .as_ref()
+                    .or(issuer.discovery_url.as_ref())
+                    .unwrap_or(&issuer.url)
+                    .parse()
+                    .ok();
+                let port = url
+                    .and_then(|url| url.port_u16())
+                    .map_or(HTTPS_PORT, i32::from);
+                [Some(port), issuer.jwks_url.is_none().then_some(HTTPS_PORT)]
+            });
+        let collector = self.spec.audit.as_ref().and_then(|audit| {
+            let url: Uri = audit.otlp_endpoint.as_ref()?.parse().ok()?;
+            url.port_u16().map(i32::from)
+        });
+        Vec::from_iter(ports.flatten().chain(collector).collect::<BTreeSet<i32>>())
+    }
+
+    /// The members' NetworkPolicy. It always allows traffic from other members and from the operator.
+    pub fn network_policy(&self) -> Result<NetworkPolicy, SpecError> {
+        let settings = &self.spec.network_policy;
+        let selector = json!({ "matchLabels": self.names.pod_selector() });
+        let members = json!({ "podSelector": selector });
+        let operator = self.operator_peer();
+        let from = |peers: &[NetworkPolicyPeer]| -> Vec<Value> {
+            peers
+                .iter()
+                .map(value)
+                .chain([members.clone(), operator.clone()])
+                .collect()
+        };
+
+        let mut clients = json!({ "ports": tcp_ports(&[CLIENT_PORT]) });
+        if !settings.client_from.is_empty() {
+            let backups = self
+                .spec
+                .backup
+                .as_ref()
+                .map(|_| json!({ "podSelector": self.backup_selector() }));
+            clients["from"] = from(&settings.client_from)
+                .into_iter()
+                .chain(backups)
+                .collect();
+        }
+        let scrapers = if settings.metrics_from.is_empty() {
+            vec![json!({ "namespaceSelector": {} })]
+        } else {
+            from(&settings.metrics_from)
+        };
+
+        let mut egress = vec![
+            json!({ "to": [members], "ports": tcp_ports(&[CLIENT_PORT, PEER_PORT]) }),
+            dns_rule(),
+        ];
+        // A policy cannot name a host, so it allows these ports at any address.
+        let outside = self.external_ports();
+        if !outside.is_empty() {
+            egress.push(json!({ "ports": tcp_ports(&outside) }));
+        }
+        if !settings.egress_to.is_empty() {
+            egress.push(json!({ "to": value(&settings.egress_to) }));
+        }
+
+        let mut policy = json!({
+            "metadata": self.metadata(self.names.network_policy(), &self.names.labels()),
+            "spec": {
+                "podSelector": selector,
+                "policyTypes": ["Ingress", "Egress"],
+                "ingress": [
+                    { "from": from(&[]), "ports": tcp_ports(&[PEER_PORT]) },
+                    clients,
+                    { "from": scrapers, "ports": tcp_ports(&[METRICS_PORT]) },
+                ],
+                "egress": egress,
+            },
+        });
+        annotate_desired_hash(&mut policy);
+        parse_object("the NetworkPolicy", policy)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use crds::EtcdClusterSpec;
+    use k8s_openapi::apimachinery::pkg::{
+        apis::meta::v1::LabelSelector, util::intstr::IntOrString,
+    };
+
+    use super::super::{has_desired_fields, tests::with};
+    use super::*;
+
+    /// A pod's namespace and labels.
+    type Pod = (&'static str, BTreeMap<String, String>);
+
+    fn selects(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
+        selector
+            .match_labels
+            .iter()
+            .flatten()
+            .all(|(key, value)| labels.get(key) == Some(value))
+    }
+
+    fn is_peer(peer: &NetworkPolicyPeer, (namespace, labels): &Pod) -> bool {
+        let name = (
+            "kubernetes.io/metadata.name".to_owned(),
+            (*namespace).to_owned(),
+        );
+        let matches_namespace = match &peer.namespace_selector {
+            Some(selector) => selects(selector, &BTreeMap::from([name])),
+            None => *namespace == "prod",
+        };
+        let pod = peer.pod_selector.as_ref();
+        matches_namespace
+            && pod.is_none_or(|selector| selects(selector, labels))
+            && peer.ip_block.is_none()
+    }
+
+    /// Whether a pod, or a client outside of Kubernetes (`None`), reaches a port of a member.
+    fn is_allowed_in(spec: fn(&mut EtcdClusterSpec), source: Option<&Pod>, port: i32) -> bool {
+        let policy = with(spec, |desired| desired.network_policy().unwrap());
+        let rules = policy.spec.unwrap().ingress.unwrap();
+        rules.iter().any(|rule| {
+            let ports = rule.ports.iter().flatten();
+            let open = ports
+                .into_iter()
+                .any(|open| open.port == Some(IntOrString::Int(port)));
+            let from = rule.from.as_deref().unwrap_or_default();
+            let is_allowed_peer = |peer| source.is_some_and(|source| is_peer(peer, source));
+            open && (from.is_empty() || from.iter().any(is_allowed_peer))
+        })
+    }
+
+    #[test]
+    fn each_port_admits_only_its_clients() {
+        let labels = |labels: &[(&str, &str)]| -> BTreeMap<String, String> {
+            labels
+                .iter()
+                .map(|(key, value)| (key.to_string(), value.to_string()))
+                .collect()
+        };
+        let member: Pod = (
+            "prod",
+            with(|_| {}, |desired| desired.names.member_labels(1)),
+        );
+        let operator: Pod = (
+            "cairn-system",
+            labels(&[
+                ("app.kubernetes.io/part-of", "cairn"),
+                ("app.kubernetes.io/component", "operator"),
+                ("app.kubernetes.io/name", "renamed"),
+            ]),
+        );
+        let shop: Pod = ("shop", labels(&[("app", "shop")]));
+        let prometheus: Pod = ("monitoring", labels(&[("app", "prometheus")]));
+
+        let open: fn(&mut EtcdClusterSpec) = |_| {};
+        let closed: fn(&mut EtcdClusterSpec) = |spec| {
+            let only = |label: &str| NetworkPolicyPeer {
+                namespace_selector: Some(LabelSelector::default()),
+                pod_selector: Some(LabelSelector {
+                    match_labels: Some(BTreeMap::from([("app".to_owned(), label.to_owned())])),
+                    match_expressions: None,
+                }),
+                ip_block: None,
+            };
+            spec.network_policy.client_from = vec![only("shop")];
+            spec.network_policy.metrics_from = vec![only("prometheus")];
+        };
+
+        let client = CLIENT_PORT;
+        let peer = PEER_PORT;
+        let metrics = METRICS_PORT;
+        for (spec, source, ports) in [
+            (open, Some(&member), vec![client, peer, metrics]),
+            (open, Some(&operator), vec![client, peer, metrics]),
+            (open, Some(&shop), vec![client, metrics]),
+            (open, None, vec![client]),
+            (closed, Some(&member), vec![client, peer, metrics]),
+            (closed, Some(&operator), vec![client, peer, metrics]),
+            (closed, Some(&shop), vec![client]),
+            (closed, Some(&prometheus), vec![metrics]),
+            (closed, None, vec![]),
+        ] {
+            for port in [client, peer, metrics] {
+                let reaches = is_allowed_in(spec, source, port);
+                assert_eq!(reaches, ports.contains(&port), "{source:?} and port {port}");
+            }
+        }
+    }
+
+    #[test]
+    fn egress_allows_peers_and_dns() {
+        let policy = with(|_| {}, |desired| desired.network_policy().unwrap());
+        let spec = policy.spec.unwrap();
+        assert_eq!(spec.policy_types.unwrap(), ["Ingress", "Egress"]);
+        let egress = spec.egress.unwrap();
+        assert_eq!(egress.len(), 2);
+        let member = with(|_| {}, |desired| desired.names.member_labels(1));
+        let to = egress[0].to.as_ref().unwrap();
+        assert!(is_peer(&to[0], &("prod", member.clone())));
+        assert!(selects(&spec.pod_selector.unwrap(), &member));
+        // DNS is allowed to any address.
+        assert!(egress[1].to.is_none());
+        let collector: fn(&mut EtcdClusterSpec) =
+            |spec| spec.network_policy.egress_to = vec![NetworkPolicyPeer::default()];
+        let more = with(collector, |desired| desired.network_policy().unwrap());
+        assert_eq!(more.spec.unwrap().egress.unwrap().len(), 3);
+    }
+
+    #[test]
+    fn members_reach_only_the_issuers_whose_keys_they_fetch() {
+        let url = "https://id.example:8443/realm";
+        for (mut issuer, ports) in [
+            (json!({}), vec![443, 8443]),
+            (
+                json!({ "discoveryURL": "https://dex.auth.svc:5556/a" }),
+                vec![443, 5556],
+            ),
+            (
+                json!({ "jwksURL": "https://keys.example:9443" }),
+                vec![9443],
+            ),
+            (json!({ "jwks": "{}" }), vec![]),
+        ] {
+            issuer["name"] = json!("id");
+            issuer["url"] = json!(url);
+            issuer["audiences"] = json!(["a"]);
+            let auth = json!({ "serviceAccounts": {}, "issuers": [issuer] });
+            let auth = serde_json::from_value(auth).unwrap();
+            let policy = with(|spec| spec.auth = auth, |desired| desired.network_policy());
+            let egress = value(&policy.unwrap())["spec"]["egress"].clone();
+            let expected = (!ports.is_empty()).then(|| json!({ "ports": tcp_ports(&ports) }));
+            assert_eq!(egress.get(2), expected.as_ref());
+        }
+        let audit = serde_json::from_value(json!({ "otlpEndpoint": "http://a:4317" })).unwrap();
+        assert_eq!(
+            with(
+                |spec| spec.audit = audit,
+                |desired| desired.external_ports()
+            ),
+            [4317]
+        );
+    }
+
+    #[test]
+    fn omitted_empty_fields_are_no_drift() {
+        let configure: fn(&mut EtcdClusterSpec) = |spec| {
+            let peer = json!({
+                "podSelector": { "matchExpressions":
+                    [{ "key": "tier", "operator": "Exists", "values": [] }] },
+                "namespaceSelector": { "matchExpressions": [] },
+            });
+            let block = json!({ "ipBlock": { "cidr": "10.0.0.0/8", "except": [] } });
+            spec.network_policy.client_from = [peer, block]
+                .map(|peer| serde_json::from_value(peer).unwrap())
+                .into();
+        };
+        let desired = with(configure, |desired| desired.network_policy().unwrap());
+
+        let mut stored = value(&desired);
+        let from = &mut stored["spec"]["ingress"][1]["from"];
+        for (peer, field) in [
+            ("/0/podSelector/matchExpressions/0", "values"),
+            ("/0/namespaceSelector", "matchExpressions"),
+            ("/1/ipBlock", "except"),
+        ] {
+            let fields = from.pointer_mut(peer).and_then(Value::as_object_mut);
+            assert!(fields.unwrap().remove(field).is_some());
+        }
+
+        let read =
+            |policy: &Value| -> NetworkPolicy { parse_object("it", policy.clone()).unwrap() };
+        assert!(has_desired_fields(&read(&stored), &desired));
+        // A port or a rule that others added counts as drift.
+        let mut with_extra_port = stored.clone();
+        let ports = with_extra_port["spec"]["ingress"][1]["ports"].as_array_mut();
+        ports.unwrap().push(json!({ "port": 22 }));
+        assert!(!has_desired_fields(&read(&with_extra_port), &desired));
+        let mut with_extra_rule = stored;
+        let rules = with_extra_rule["spec"]["ingress"].as_array_mut();
+        rules.unwrap().push(json!({}));
+        assert!(!has_desired_fields(&read(&with_extra_rule), &desired));
+    }
+}

@@ -1,0 +1,558 @@
+//! The names of objects, labels and annotations, and the members' URLs.
+
+use std::collections::BTreeMap;
+
+use crds::EtcdCluster;
+use kube::ResourceExt;
+
+/// The name of the CustomResourceDefinition of EtcdClusters.
+pub const CRD: &str = "etcdclusters.cairn.dev";
+
+/// Label with the cluster's name, on every object.
+pub const CLUSTER: &str = "cairn.dev/cluster";
+/// Label with the UID of the EtcdCluster. A name can be reused, a UID cannot.
+pub const CLUSTER_UID: &str = "cairn.dev/cluster-uid";
+/// Label with the member's number.
+pub const MEMBER: &str = "cairn.dev/member";
+/// Label on the pods of voters. The client Service selects it.
+pub const SERVING: &str = "cairn.dev/serving";
+/// Label that distinguishes members from backup pods.
+pub const COMPONENT: &str = "app.kubernetes.io/component";
+/// Value of [`COMPONENT`] for members.
+pub const MEMBER_COMPONENT: &str = "member";
+/// Annotation of a PVC: etcd's cluster ID.
+pub const CLUSTER_ID: &str = "cairn.dev/cluster-id";
+/// Annotation of a pod: hash of the user's settings in its template.
+pub const SPEC_HASH: &str = "cairn.dev/spec-hash";
+/// Annotation of a pod: hash of its whole template, including what the operator adds.
+pub const TEMPLATE_HASH: &str = "cairn.dev/template-hash";
+/// Annotation of a pod: version of its server.
+pub const VERSION: &str = "cairn.dev/version";
+/// Annotation of a pod: when its template was written, in RFC 3339. A pod that is recreated from the same template has
+/// the same time.
+pub const TEMPLATE_SINCE: &str = "cairn.dev/template-since";
+/// Annotation of an EtcdCluster: each new value triggers a rolling restart. On a pod: the value that it was created
+/// with.
+pub const RESTART: &str = "cairn.dev/restart";
+/// Annotation of a bootstrap record: UID of the PVC that it was written for. Another PVC is another volume, and the
+/// record is not renewed for it.
+pub const VOLUME_UID: &str = "cairn.dev/volume-uid";
+/// Annotation: the keys that an object has from `spec.commonLabels` and `spec.commonAnnotations`, as JSON.
+pub const COMMON_KEYS: &str = "cairn.dev/common-keys";
+/// Annotation of objects that users may add labels to: hash of the desired state.
+pub const DESIRED_HASH: &str = "cairn.dev/wanted";
+/// Annotation of a pod: the latest bootstrap record. Changing it makes the kubelet refresh the pod's mounts at once
+/// instead of after a minute.
+pub const RECORD: &str = "cairn.dev/record";
+
+/// Annotation of an EtcdCluster: comma-separated names of members to replace. Names are never reused, so each causes
+/// one replacement, however long the annotation stays.
+pub const REPLACE: &str = "cairn.dev/replace";
+
+/// Annotation of an EtcdCluster: a request to recover from a lost quorum, as JSON. See `plan/recover.rs`.
+pub const RECOVER: &str = "cairn.dev/recover-quorum";
+
+/// Annotation of a PVC: the size in the spec when the PVC was created or last expanded. If a user expands it further,
+/// that is no reason to replace it with a smaller one.
+pub const SIZE: &str = "cairn.dev/size";
+/// Annotation of a PVC: the StorageClass in the spec when the PVC was created, if the spec named one.
+pub const CLASS: &str = "cairn.dev/storage-class";
+/// Annotation of a data PVC: the name of the PVC with its member's write-ahead log, if that has one of its own.
+pub const WAL_VOLUME: &str = "cairn.dev/wal-volume";
+/// Annotation of a PVC: when the operator last expanded it, in RFC 3339.
+pub const EXPANDED_AT: &str = "cairn.dev/grown";
+
+/// Annotation of a retired PVC: when its member left, in RFC 3339. The PVC no longer belongs to a member.
+pub const RETIRED: &str = "cairn.dev/retired";
+/// Annotation of a retired PVC: the type of the operation that removed its member.
+pub const RETIRED_BY: &str = "cairn.dev/retired-by";
+
+/// Annotation of an EtcdCluster: UID of an earlier cluster with the same name, whose PVCs it adopts.
+pub const ADOPT: &str = "cairn.dev/adopt";
+/// Annotation of an adopted PVC: the cluster UID that is recorded in its data.
+pub const IDENTITY: &str = "cairn.dev/identity";
+
+/// Annotation of a PVC: when its member was last defragmented, in RFC 3339.
+pub const DEFRAGMENTED: &str = "cairn.dev/defragmented";
+/// Annotation of an EtcdCluster: each new value triggers one defragmentation of all members.
+pub const DEFRAGMENT: &str = "cairn.dev/defragment";
+
+/// Annotation of an EtcdCluster: comma-separated names of members to stop.
+pub const FENCE: &str = "cairn.dev/fence";
+
+/// Annotation of a pod: hashes of the certificates and CA bundles that it should use. Changing it makes the kubelet
+/// refresh the pod's mounts at once.
+pub const CERTIFICATES: &str = "cairn.dev/certificates";
+/// Annotation of a pod: hashes of the certificates and CA bundles that it was observed to use.
+pub const CERTIFICATES_LOADED: &str = "cairn.dev/certificates-shown";
+/// Annotation of CA Secrets, the client Secret and the CA bundle: when the trusted CAs or the signing CA last changed,
+/// in RFC 3339.
+pub const SINCE: &str = "cairn.dev/since";
+/// Annotation of an EtcdCluster: each new value, preferably a timestamp, triggers a CA rotation. On a CA's Secret: the
+/// last value that was handled.
+pub const ROTATE_CA: &str = "cairn.dev/rotate-ca";
+/// Annotation of an EtcdCluster: comma-separated names of new CAs that all clients trust. Members present certificates
+/// of such a CA without waiting for `bundleGrace`. CA names are unique, so the annotation may stay.
+pub const CLIENTS_TRUST: &str = "cairn.dev/clients-trust";
+/// Annotation of an EtcdCluster: comma-separated names of CAs whose key has leaked. Such a CA is replaced at once, and
+/// its certificates are rejected from then on.
+pub const LEAKED_CA: &str = "cairn.dev/leaked-ca";
+
+/// Annotation of a pod: its TLS mode, as the name of a [`TlsMode`]. On a PVC: the TLS mode of its member.
+pub const TLS_MODE_ANNOTATION: &str = "cairn.dev/tls";
+/// Annotation of an EtcdCluster that switches TLS on or off: `tls` or `plain` confirms that all clients have switched.
+pub const CLIENTS_MOVED: &str = "cairn.dev/clients-moved";
+
+/// Value of [`COMPONENT`] for the archiver.
+pub const ARCHIVER_COMPONENT: &str = "archiver";
+/// Value of [`COMPONENT`] for pods that take one base backup, or run one restore.
+pub const TASK_COMPONENT: &str = "backup-task";
+/// Label of the PVC with an archive: the name of its cluster. The PVC does not have [`CLUSTER`], so a command that deletes
+/// the PVCs of a cluster by that label keeps the backups.
+pub const BACKUP_OF: &str = "cairn.dev/backup-of";
+/// Label of pods that mount an archive: a hash of the PVC's name.
+pub const ARCHIVE: &str = "cairn.dev/archive";
+/// Annotation of an EtcdBackup that represents a scheduled base: the name of the base.
+pub const BASE: &str = "cairn.dev/base";
+/// Annotation of the PVC that a restore fills: its progress, as JSON.
+pub const RESTORE: &str = "cairn.dev/restore";
+/// Finalizer of an EtcdCluster with `spec.backup.beforeDeletion`.
+pub const FINAL_BACKUP: &str = "cairn.dev/final-backup";
+
+/// Finalizer of an EtcdUser or EtcdRole: its user or role is deleted from etcd first.
+pub const ACCESS_FINALIZER: &str = "cairn.dev/access";
+/// Annotation of a pod: the hash of the ConfigMap with its issuers and limits. A change makes its kubelet refresh the files.
+pub const ACCESS_FILES: &str = "cairn.dev/access-files";
+/// The keys that `cairn-operator probe` writes begin with this and a slash.
+pub const PROBE_KEYS: &str = "cairn.dev/probe";
+
+/// Port for clients.
+pub const CLIENT_PORT: i32 = 2379;
+/// Port for other members.
+pub const PEER_PORT: i32 = 2380;
+/// Port for probes and scrapers.
+pub const METRICS_PORT: i32 = 2381;
+
+/// A cluster's names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Names {
+    /// The namespace.
+    pub namespace: String,
+    /// The cluster's name.
+    pub cluster: String,
+    /// The UID of its object.
+    pub uid: String,
+    /// The cluster UID that is recorded in the members' data. For an adopted cluster it is the UID of the first object.
+    pub identity: String,
+    /// Whether members are called with TLS. This decides the scheme of their URLs.
+    pub secure: bool,
+    /// Whether members accept both TLS and plain connections, while TLS is switched on or off.
+    pub accepts_tls_and_plaintext: bool,
+}
+
+impl Names {
+    /// The names of a stored cluster, which always has a namespace and a UID. The TLS mode is set later, during the
+    /// observation.
+    pub fn of(cluster: &EtcdCluster) -> Self {
+        Self {
+            namespace: cluster.namespace().unwrap_or_default(),
+            cluster: cluster.name_any(),
+            uid: cluster.uid().unwrap_or_default(),
+            identity: cluster.uid().unwrap_or_default(),
+            secure: false,
+            accepts_tls_and_plaintext: false,
+        }
+    }
+
+    /// The desired TLS mode of the members' ports.
+    pub fn tls_mode(&self) -> TlsMode {
+        match (self.accepts_tls_and_plaintext, self.secure) {
+            (true, _) => TlsMode::Both,
+            (false, true) => TlsMode::Tls,
+            (false, false) => TlsMode::Plain,
+        }
+    }
+
+    /// The name of a member, and of its StatefulSet, PVC and bootstrap record.
+    pub fn member(&self, number: i64) -> String {
+        format!("{}-{number}", self.cluster)
+    }
+
+    /// The number of the member that a name belongs to.
+    pub fn member_number(&self, member: &str) -> Option<i64> {
+        let number = member.strip_prefix(&self.cluster)?.strip_prefix('-')?;
+        let is_digits = number.bytes().all(|byte| byte.is_ascii_digit());
+        number.parse().ok().filter(|_| is_digits)
+    }
+
+    /// Like [`Self::member_number`], for user input. It also accepts the name of the member's pod, as `kubectl get pods`
+    /// prints it.
+    pub fn parse_member_name(&self, name: &str) -> Option<i64> {
+        let pod = || self.member_number(name.strip_suffix("-0")?);
+        self.member_number(name).or_else(pod)
+    }
+
+    /// The PVC for a member's write-ahead log.
+    pub fn wal_volume(&self, number: i64) -> String {
+        format!("{}-wal", self.member(number))
+    }
+
+    /// The number of the member that a WAL PVC belongs to.
+    pub fn number_of_wal_volume(&self, claim: &str) -> Option<i64> {
+        self.member_number(claim.strip_suffix("-wal")?)
+    }
+
+    /// A member's pod.
+    pub fn pod(&self, number: i64) -> String {
+        format!("{}-0", self.member(number))
+    }
+
+    /// The headless Service that gives pods their DNS names.
+    pub fn peer_service(&self) -> String {
+        format!("{}-peer", self.cluster)
+    }
+
+    /// The members' NetworkPolicy.
+    pub fn network_policy(&self) -> String {
+        self.cluster.clone()
+    }
+
+    /// The client Service.
+    pub fn client_service(&self) -> String {
+        format!("{}-client", self.cluster)
+    }
+
+    /// The PodDisruptionBudget.
+    pub fn disruption_budget(&self) -> String {
+        self.cluster.clone()
+    }
+
+    /// The Secret of a CA. It is never mounted.
+    pub fn authority(&self, side: Side) -> String {
+        format!("{}-{}-ca", self.cluster, side.name())
+    }
+
+    /// The ConfigMap with the CA bundles that members trust.
+    pub fn ca_config_map(&self) -> String {
+        format!("{}-trust", self.cluster)
+    }
+
+    /// The Secret with a member's certificates and their keys.
+    pub fn certificates(&self, number: i64) -> String {
+        format!("{}-tls", self.member(number))
+    }
+
+    /// The number of the member that a certificate Secret belongs to.
+    pub fn number_of_certificates(&self, secret: &str) -> Option<i64> {
+        self.member_number(secret.strip_suffix("-tls")?)
+    }
+
+    /// The Secret with the client certificate and CA bundle for applications.
+    pub fn client_secret(&self) -> String {
+        format!("{}-client-tls", self.cluster)
+    }
+
+    /// The Secret with the operator's copy of its external client certificate. It is never mounted.
+    pub fn operator_secret(&self) -> String {
+        format!("{}-operator-tls", self.cluster)
+    }
+
+    /// The ConfigMap from which members read their issuers and limits.
+    pub fn access_config_map(&self) -> String {
+        format!("{}-access", self.cluster)
+    }
+
+    /// The archiver's Deployment; also its NetworkPolicy and the PVC of the archive.
+    pub fn archiver(&self) -> String {
+        format!("{}-backup", self.cluster)
+    }
+
+    /// The Secret with the archiver's client certificate.
+    pub fn archiver_secret(&self) -> String {
+        format!("{}-backup-tls", self.cluster)
+    }
+
+    /// The pod that takes a base for `purpose`.
+    pub fn backup_pod(&self, purpose: &str) -> String {
+        format!("{}-backup-{purpose}", self.cluster)
+    }
+
+    /// The pod that restores the data of a member.
+    pub fn restore_pod(&self, number: i64) -> String {
+        format!("{}-restore", self.member(number))
+    }
+
+    /// Whether the cluster needs this name for one of its own objects.
+    pub fn is_reserved(&self, name: &str) -> bool {
+        let [client, peer] = Side::ALL.map(|side| self.authority(side));
+        let shared = [
+            self.peer_service(),
+            self.client_service(),
+            self.disruption_budget(),
+            self.ca_config_map(),
+            self.client_secret(),
+            self.operator_secret(),
+            client,
+            peer,
+        ];
+        self.member_number(name).is_some()
+            || self.number_of_certificates(name).is_some()
+            || shared.iter().any(|reserved| reserved == name)
+    }
+
+    /// The URL scheme with which members are called.
+    pub fn scheme(&self) -> &'static str {
+        if self.secure { "https" } else { "http" }
+    }
+
+    /// The scheme in the members' flags. While they accept both, it is `http`, which every caller can use. etcd's
+    /// member list differs once it has been updated.
+    fn advertised_scheme(&self) -> &'static str {
+        match self.tls_mode() {
+            TlsMode::Tls => "https",
+            TlsMode::Both | TlsMode::Plain => "http",
+        }
+    }
+
+    /// A pod's DNS name.
+    pub fn host(&self, number: i64) -> String {
+        format!(
+            "{}.{}.{}.svc",
+            self.pod(number),
+            self.peer_service(),
+            self.namespace
+        )
+    }
+
+    /// The peer URL with which a member joins.
+    pub fn peer_url(&self, number: i64) -> String {
+        let scheme = self.advertised_scheme();
+        format!("{scheme}://{}:{PEER_PORT}", self.host(number))
+    }
+
+    /// The peer URL that a member should have in etcd's member list.
+    pub fn desired_peer_url(&self, number: i64) -> String {
+        format!("{}://{}:{PEER_PORT}", self.scheme(), self.host(number))
+    }
+
+    /// The client URL that a member advertises.
+    pub fn client_url(&self, number: i64) -> String {
+        let scheme = self.advertised_scheme();
+        format!("{scheme}://{}:{CLIENT_PORT}", self.host(number))
+    }
+
+    /// The number of the member with this peer URL, with or without TLS.
+    pub fn number_of_url(&self, url: &str) -> Option<i64> {
+        let address = url
+            .strip_prefix("https://")
+            .or_else(|| url.strip_prefix("http://"))?;
+        let pod = address.split('.').next()?;
+        let number = self.member_number(pod.strip_suffix("-0")?)?;
+        (format!("{}:{PEER_PORT}", self.host(number)) == address).then_some(number)
+    }
+
+    /// The number of the member that has one of these peer URLs.
+    pub fn number_of_urls(&self, urls: &[String]) -> Option<i64> {
+        urls.iter().find_map(|url| self.number_of_url(url))
+    }
+
+    /// The DNS name of the client Service.
+    pub fn service_host(&self) -> String {
+        format!("{}.{}.svc", self.client_service(), self.namespace)
+    }
+
+    /// The client URL for a host.
+    pub fn endpoint(&self, host: &str) -> String {
+        format!("{}://{host}:{CLIENT_PORT}", self.scheme())
+    }
+
+    /// The initial cluster token, which is unique to this cluster.
+    pub fn token(&self) -> String {
+        format!("{}-{}-{}", self.namespace, self.cluster, self.identity)
+    }
+
+    /// Selects all objects with the cluster's name, whatever their cluster UID.
+    pub fn selector(&self) -> String {
+        format!("{CLUSTER}={}", self.cluster)
+    }
+
+    /// Selects the pods that serve clients.
+    pub fn serving_selector(&self) -> BTreeMap<String, String> {
+        let mut selector = self.pod_selector();
+        selector.insert(SERVING.to_owned(), "true".to_owned());
+        selector
+    }
+
+    /// Selects the members' pods.
+    pub fn pod_selector(&self) -> BTreeMap<String, String> {
+        BTreeMap::from([
+            (CLUSTER_UID.to_owned(), self.uid.clone()),
+            (COMPONENT.to_owned(), MEMBER_COMPONENT.to_owned()),
+        ])
+    }
+
+    /// The labels of every object.
+    pub fn labels(&self) -> BTreeMap<String, String> {
+        let labels = [
+            ("app.kubernetes.io/name", "etcd"),
+            ("app.kubernetes.io/instance", &self.cluster),
+            ("app.kubernetes.io/managed-by", "cairn-operator"),
+            (CLUSTER, &self.cluster),
+            (CLUSTER_UID, &self.uid),
+        ];
+        labels
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .into()
+    }
+
+    /// The labels of a member's objects.
+    pub fn member_labels(&self, number: i64) -> BTreeMap<String, String> {
+        let mut labels = self.labels();
+        labels.insert(COMPONENT.to_owned(), MEMBER_COMPONENT.to_owned());
+        labels.insert(MEMBER.to_owned(), number.to_string());
+        labels
+    }
+}
+
+/// A member's client port or peer port. Each has its own CA, so that a client certificate cannot be used to join.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Side {
+    /// Between clients and members.
+    Client,
+    /// Among members.
+    Peer,
+}
+
+impl Side {
+    /// Both sides.
+    pub const ALL: [Self; 2] = [Self::Client, Self::Peer];
+
+    /// Its name in objects and in the server's metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Client => "client",
+            Self::Peer => "peer",
+        }
+    }
+
+    /// The file name, without extension, of a member's certificate and key.
+    pub fn leaf(self) -> &'static str {
+        match self {
+            Self::Client => "server",
+            Self::Peer => "peer",
+        }
+    }
+
+    /// The file name of the CA bundle.
+    pub fn bundle_file(self) -> &'static str {
+        match self {
+            Self::Client => "client-ca.crt",
+            Self::Peer => "peer-ca.crt",
+        }
+    }
+}
+
+/// The TLS mode of a member: which connections its client and peer ports accept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TlsMode {
+    /// Only plain connections.
+    Plain,
+    /// Plain and TLS connections, while TLS is switched on or off.
+    Both,
+    /// Only TLS connections with a client certificate.
+    Tls,
+}
+
+impl TlsMode {
+    /// All modes.
+    pub const ALL: [Self; 3] = [Self::Plain, Self::Both, Self::Tls];
+
+    /// Its name in annotations.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Plain => "plain",
+            Self::Both => "both",
+            Self::Tls => "tls",
+        }
+    }
+
+    /// Reads it from annotations.
+    pub fn read(annotations: &BTreeMap<String, String>) -> Option<Self> {
+        let annotated = annotations.get(TLS_MODE_ANNOTATION)?;
+        Self::ALL
+            .into_iter()
+            .find(|known| known.name() == annotated)
+    }
+
+    /// Whether members need certificates in this mode.
+    pub fn has_certificates(self) -> bool {
+        self != Self::Plain
+    }
+
+    /// The schemes of the listen URLs.
+    pub fn schemes(self) -> &'static [&'static str] {
+        match self {
+            Self::Plain => &["http"],
+            Self::Both => &["http", "https"],
+            Self::Tls => &["https"],
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_numbers_parse_from_names_and_urls() {
+        let names = Names {
+            namespace: "prod".into(),
+            cluster: "db".into(),
+            uid: "u".into(),
+            identity: "u".into(),
+            secure: false,
+            accepts_tls_and_plaintext: false,
+        };
+        for (name, number) in [
+            ("db-0", Some(0)),
+            ("db-12", Some(12)),
+            ("db-12-0", None),
+            ("db--1", None),
+            ("db-+1", None),
+            ("db-", None),
+            ("db", None),
+            ("dbs-1", None),
+            ("other-1", None),
+        ] {
+            assert_eq!(names.member_number(name), number, "{name}");
+        }
+
+        assert_eq!(names.peer_url(3), "http://db-3-0.db-peer.prod.svc:2380");
+        assert_eq!(names.number_of_url(&names.peer_url(3)), Some(3));
+        let secure = Names {
+            secure: true,
+            ..names.clone()
+        };
+        assert_eq!(secure.peer_url(3), "https://db-3-0.db-peer.prod.svc:2380");
+        assert_eq!(names.number_of_url(&secure.peer_url(3)), Some(3));
+        let both = Names {
+            accepts_tls_and_plaintext: true,
+            ..secure.clone()
+        };
+        assert_eq!(both.peer_url(3), names.peer_url(3));
+        assert_eq!(both.desired_peer_url(3), secure.peer_url(3));
+
+        for url in [
+            "http://db-3-0.db-peer.test.svc:2380",
+            "http://db-3.db-peer.prod.svc:2380",
+            "ftp://db-3-0.db-peer.prod.svc:2380",
+        ] {
+            assert_eq!(names.number_of_url(url), None, "{url}");
+        }
+
+        for reserved in ["db-3", "db-3-tls", "db-client-ca", "db-peer-ca", "db-trust"] {
+            assert!(names.is_reserved(reserved), "{reserved}");
+        }
+        assert!(!names.is_reserved("db-3-0-tls") && !names.is_reserved("db-tls"));
+    }
+}

@@ -1,0 +1,230 @@
+//! Reads the certificate state from Secrets, the CA bundles and pods.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crds::status::{TlsChange, TlsStatus};
+use jiff::Timestamp;
+use k8s_openapi::{
+    ByteString,
+    api::core::v1::{ConfigMap, PodSpec, Secret},
+    apimachinery::pkg::apis::meta::v1::ObjectMeta,
+};
+use kube::ResourceExt;
+
+use crate::{
+    desired::{
+        TemplateId,
+        certificates::{VOLUME, digest},
+    },
+    metadata::{ObjectVersion, annotation},
+    names::{
+        CERTIFICATES, CERTIFICATES_LOADED, CLIENTS_TRUST, DESIRED_HASH, LEAKED_CA, Names,
+        ROTATE_CA, SINCE, Side, TlsMode,
+    },
+    pki::{
+        Authority, CaBundles, Certificate, ClientSecret, Issuer, Key, MemberCertificates,
+        OperatorSecret, Pair, Pki, Pod, PresentedCertificates, TLS_BY_DEFAULT,
+    },
+};
+
+use super::Observed;
+
+/// The data of a Secret.
+pub type Data = BTreeMap<String, ByteString>;
+
+/// An entry of a Secret as text; empty if it is missing.
+pub fn text(data: &Data, key: &str) -> String {
+    let bytes = data.get(key).map(|bytes| bytes.0.as_slice());
+    String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned()
+}
+
+/// The certificate chain and the key in a Secret of the type `kubernetes.io/tls`.
+pub fn parse_pair(data: &Data) -> Pair {
+    Pair {
+        certificates: text(data, "tls.crt"),
+        key: Key(text(data, "tls.key")),
+    }
+}
+
+impl Observed {
+    /// Determines the TLS mode from the first of these sources that exists:
+    ///
+    /// 1. The status.
+    /// 2. The pods and pod templates.
+    /// 3. The cluster's CAs, which are created before any pod.
+    /// 4. The spec, if the cluster is new.
+    pub fn infer_tls_mode(&mut self, pod_modes: &[TlsMode], has_secrets: bool, is_new: bool) {
+        (self.names.secure, self.names.accepts_tls_and_plaintext) = match &self.status.tls {
+            Some(stored) => (stored.enabled, accepts_both(stored)),
+            // If some pods accept only one kind of connection, all pods are called that way.
+            None if !pod_modes.is_empty() => (
+                pod_modes.contains(&TlsMode::Tls),
+                pod_modes.contains(&TlsMode::Both),
+            ),
+            None => {
+                let is_desired = is_new && self.spec.tls.enabled.unwrap_or(TLS_BY_DEFAULT);
+                (has_secrets || is_desired, false)
+            }
+        };
+    }
+}
+
+fn accepts_both(stored: &TlsStatus) -> bool {
+    let change = stored.change;
+    matches!(change, Some(TlsChange::Preparing | TlsChange::ChangingOver))
+}
+
+/// The TLS mode of a pod. Older operators did not record it, and had no mode `Both`.
+pub fn pod_tls_mode(metadata: Option<&ObjectMeta>, pod: Option<&PodSpec>) -> TlsMode {
+    let template = TemplateId::read(metadata.and_then(|metadata| metadata.annotations.as_ref()));
+    let mut volumes = pod
+        .and_then(|pod| pod.volumes.as_deref())
+        .unwrap_or_default()
+        .iter();
+    let mounts = volumes.any(|volume| volume.name == VOLUME);
+    template
+        .tls_mode
+        .unwrap_or(if mounts { TlsMode::Tls } else { TlsMode::Plain })
+}
+
+impl Pki {
+    /// Records a Secret of the cluster.
+    pub fn record_secret(&mut self, names: &Names, secret: &Secret) {
+        let name = secret.name_any();
+        let data = secret.data.clone().unwrap_or_default();
+        let target = ObjectVersion::of(&secret.metadata);
+        if name == names.authority(Side::Client) {
+            self.client = Some(authority(target, &secret.metadata, &data));
+        } else if name == names.authority(Side::Peer) {
+            self.peer = Some(authority(target, &secret.metadata, &data));
+        } else if name == names.client_secret() {
+            let certificate = Certificate::read(&text(&data, "tls.crt"))
+                .into_iter()
+                .next();
+            self.client_secret = Some(ClientSecret {
+                preconditions: target,
+                certificate: certificate
+                    .filter(|certificate| certificate.has_key(&text(&data, "tls.key"))),
+                trusted: text(&data, "ca.crt"),
+                since: parse_since(&secret.metadata),
+            });
+        } else if name == names.archiver_secret() {
+            self.archiver = Some((target, parse_pair(&data)));
+        } else if name == names.operator_secret() {
+            let pair = Some(parse_pair(&data));
+            self.operator_client = Some(OperatorSecret {
+                preconditions: target,
+                pair,
+            });
+        } else if let Some(number) = names.number_of_certificates(&name) {
+            self.members.insert(
+                number,
+                parse_member_certificates(target, &secret.metadata, &data),
+            );
+        }
+    }
+
+    /// Records the ConfigMap with the CA bundles, and ignores any other.
+    pub fn record_ca_bundles(&mut self, names: &Names, map: &ConfigMap) {
+        if map.name_any() != names.ca_config_map() {
+            return;
+        }
+        let file = |side: Side| {
+            map.data
+                .as_ref()
+                .and_then(|data| data.get(side.bundle_file()).cloned())
+                .unwrap_or_default()
+        };
+        self.ca_bundles = Some(CaBundles {
+            preconditions: ObjectVersion::of(&map.metadata),
+            client: file(Side::Client),
+            peer: file(Side::Peer),
+            since: parse_since(&map.metadata),
+        });
+    }
+
+    /// Records the certificate annotations of a member's pod.
+    pub fn record_pod(&mut self, number: i64, pod: &ObjectMeta) {
+        let pod = Pod {
+            announced: annotation(pod, CERTIFICATES),
+            confirmed: annotation(pod, CERTIFICATES_LOADED),
+            presented: None,
+        };
+        self.pods.insert(number, pod);
+    }
+
+    /// Records the certificates that members use.
+    pub fn record_presented(&mut self, presented: Vec<(i64, Option<PresentedCertificates>)>) {
+        for (number, presented) in presented {
+            if let Some(pod) = self.pods.get_mut(&number) {
+                pod.presented = presented;
+            }
+        }
+    }
+
+    /// Records the certificate annotations of the EtcdCluster.
+    pub fn record_annotations(&mut self, cluster: &ObjectMeta) {
+        let names = |key: &str| -> BTreeSet<String> {
+            let annotated = annotation(cluster, key).unwrap_or_default();
+            annotated
+                .split(',')
+                .map(str::trim)
+                .filter(|name| !name.is_empty())
+                .map(str::to_owned)
+                .collect()
+        };
+        self.rotation_request = annotation(cluster, ROTATE_CA);
+        self.clients_trust = names(CLIENTS_TRUST);
+        self.leaked = names(LEAKED_CA);
+    }
+}
+
+fn parse_since(metadata: &ObjectMeta) -> Option<Timestamp> {
+    annotation(metadata, SINCE)?.parse().ok()
+}
+
+fn authority(target: ObjectVersion, metadata: &ObjectMeta, data: &Data) -> Authority {
+    let issuer = |name: &str| {
+        let [certificate, key] =
+            ["crt", "key"].map(|extension| text(data, &format!("{name}.{extension}")));
+        Issuer::read(&certificate, &key)
+    };
+    let current = issuer("tls");
+    let mut old = Certificate::read(&text(data, "old.crt"));
+    if current.is_none() {
+        // The key is lost, so this CA cannot sign. Its certificates are still in use.
+        old.extend(Certificate::read(&text(data, "tls.crt")));
+    }
+    Authority {
+        preconditions: target,
+        current,
+        next: issuer("next"),
+        old,
+        since: parse_since(metadata),
+        handled_request: annotation(metadata, ROTATE_CA),
+    }
+}
+
+fn parse_member_certificates(
+    target: ObjectVersion,
+    metadata: &ObjectMeta,
+    data: &Data,
+) -> MemberCertificates {
+    let is_unmodified = annotation(metadata, DESIRED_HASH) == Some(digest(data));
+    let leaf = |side: Side| {
+        let found = Certificate::read(&text(data, &format!("{}.crt", side.leaf())));
+        found.into_iter().next().filter(|_| is_unmodified)
+    };
+    let pair = |side: Side| Pair {
+        certificates: text(data, &format!("{}.crt", side.leaf())),
+        key: Key(text(data, &format!("{}.key", side.leaf()))),
+    };
+    let issuers = Side::ALL.map(|side| (side, Certificate::read(&text(data, side.bundle_file()))));
+    MemberCertificates {
+        preconditions: target,
+        client: leaf(Side::Client),
+        peer: leaf(Side::Peer),
+        pairs: Side::ALL.map(|side| (side, pair(side))).into(),
+        issuers: issuers.into(),
+    }
+}

@@ -1,0 +1,227 @@
+//! Clearing alarms. An active alarm blocks all writes, so it comes before membership changes and updates.
+//!
+//! - NOSPACE: the operator compacts the history and defragments each member, the leader last and after a leadership
+//!   transfer. It disarms the alarm when all databases are clearly below the quota. A database that is full of live
+//!   keys stays full: only its user can decide which to delete.
+//! - CORRUPT: a member whose data differs from the majority's is replaced (see `repair.rs`), and then the alarm is
+//!   disarmed. This comes first, because no server compacts until then.
+
+use std::{cmp::Reverse, time::Duration};
+
+use crds::{EtcdClusterStatus, cluster::RepairMode, quantity, status::Reclaimed};
+use k8s_openapi::apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::Time};
+
+use crate::{
+    etcd::{Alarm, AlarmKind, StatusReport},
+    message::ConditionReason,
+    time::saturating_add,
+};
+
+use super::{Facts, Step, Verdict, defrag::defragment_step, leadership::transfer_leadership};
+
+/// The alarm is disarmed when all databases are below this percentage of the quota.
+const DISARM_BELOW_PERCENT: u64 = 90;
+/// A member is defragmented only if that reclaims more than this percentage of the quota.
+const MIN_RECLAIM_PERCENT: u64 = 2;
+/// etcd's default quota, in bytes.
+const DEFAULT_QUOTA: u64 = 2 << 30;
+/// How long after an attempt to reclaim space the next one begins.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(600);
+/// How long a compaction may take. Until it ends, the size in use of a database is unknown.
+const COMPACTION_TIME: Duration = Duration::from_secs(60);
+/// For how long the operator keeps disarming the alarm. A member whose disk is nearly full raises it again.
+const DISARM_PERIOD: Duration = Duration::from_secs(60);
+
+/// The next step to clear the active alarms.
+pub(super) fn clear_alarms(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+    let observed = facts.observed;
+    observed.member_list.as_ref()?;
+    if facts.has_corrupt_alarm() {
+        return clear_corrupt_alarm(facts);
+    }
+    let is_no_space = |alarm: &&Alarm| alarm.kind == AlarmKind::NoSpace;
+    let alarm = observed.alarms.iter().find(is_no_space)?;
+    clear_no_space_alarm(facts, status, *alarm)
+}
+
+fn clear_corrupt_alarm(facts: &Facts<'_>) -> Option<Verdict> {
+    let mut voters = facts.voter_numbers();
+    // The corrupt member must be removed first.
+    if voters.any(|number| facts.is_corrupt(number)) {
+        return None;
+    }
+    let alarm = facts.observed.corrupt_alarms().next()?;
+    // If only one voter is left, the alarm did not name it, or it would count as corrupt above.
+    if facts.majority_hash().is_some() || facts.voters.len() == 1 {
+        let message = "the remaining members have the same data: disarming the alarm";
+        let step = Step::Disarm(alarm);
+        return Some(Verdict::working(step, "ClearingAlarms", message));
+    }
+    if facts.observed.is_hashing {
+        let message = "the members' data differs: comparing hashes to find the corrupt ones";
+        return Some(Verdict::working(Step::Wait, "ComparingKeys", message));
+    }
+    Some(Verdict::stalled(
+        "CorruptUndecided",
+        "requests are refused: the members' data differs, and no majority has the same data, so the operator cannot \
+         tell which is right. Compare the members ('etcdctl endpoint hashkv --cluster') and name the wrong ones in the \
+         annotation cairn.dev/replace, or restore the cluster from a snapshot (documentation: 'Recover from a lost \
+         quorum')",
+    ))
+}
+
+fn clear_no_space_alarm(
+    facts: &Facts<'_>,
+    status: &mut EtcdClusterStatus,
+    alarm: Alarm,
+) -> Option<Verdict> {
+    let observed = facts.observed;
+    let stalled = |message: &str| Some(Verdict::stalled("NoSpace", message));
+    let working = |step, message: &str| Some(Verdict::working(step, "ReclaimingSpace", message));
+    if observed.spec.repair.mode == RepairMode::Manual {
+        return stalled(
+            "writes are refused: a database has reached its quota, or a disk is nearly full. spec.repair.mode is \
+             Manual: delete keys or raise the quota, compact, defragment each member, then disarm the alarm ('etcdctl \
+             alarm disarm')",
+        );
+    }
+
+    let members: Vec<(i64, &StatusReport)> = responding_voters(facts);
+    let limit = |response: &StatusReport, percent: u64| {
+        let quota = Some(response.db_quota).filter(|quota| *quota > 0);
+        quota.unwrap_or(DEFAULT_QUOTA) / 100 * percent
+    };
+    let is_large =
+        |response: &StatusReport| response.db_size >= limit(response, DISARM_BELOW_PERCENT);
+    let large = members.iter().find(|(_, response)| is_large(response));
+
+    // The alarm is disarmed only while no database is large. One that is large now has filled again.
+    let is_fresh = |reclaimed: &Reclaimed| {
+        let has_refilled = reclaimed.disarmed_at.is_some() && large.is_some();
+        observed.now < saturating_add(reclaimed.since.0, RECLAIM_INTERVAL) && !has_refilled
+    };
+    let revision = members
+        .iter()
+        .map(|(_, response)| response.revision)
+        .max()?;
+    let reclaimed = status.reclaimed.take().filter(is_fresh);
+    let reclaimed = status.reclaimed.insert(reclaimed.unwrap_or(Reclaimed {
+        revision,
+        since: Time(observed.now),
+        disarmed_at: None,
+    }));
+
+    // `seen.compacted` refers to the revision that was in the status when it was observed.
+    let is_same_revision = |before: &&Reclaimed| before.revision == reclaimed.revision;
+    let known = observed.status.reclaimed.as_ref().filter(is_same_revision);
+    match known.and(observed.compacted) {
+        Some(true) => {}
+        Some(false) => {
+            let step = Step::Compact(reclaimed.revision);
+            return working(step, "compacting history, since there is no space");
+        }
+        None => {
+            return working(
+                Step::Wait,
+                "waiting for a member to report its oldest revision",
+            );
+        }
+    }
+
+    let can_reclaim = |response: &StatusReport| {
+        let free = response.db_size.saturating_sub(response.db_in_use);
+        free > limit(response, MIN_RECLAIM_PERCENT)
+    };
+    if let Some((member, _)) = members
+        .iter()
+        .find(|(_, response)| is_large(response) && can_reclaim(response))
+    {
+        return working(
+            reclaim_space(facts, *member)?,
+            &format!("defragmenting {}", observed.names.member(*member)),
+        );
+    }
+    if large.is_some() && observed.now < saturating_add(reclaimed.since.0, COMPACTION_TIME) {
+        return working(Step::Wait, "waiting for the compaction to finish");
+    }
+    if large.is_some() {
+        return stalled(
+            "writes are refused: the databases have reached the quota even after a compaction. Delete keys that you do \
+             not need (deletions are accepted), or increase spec.etcd.quotaBackendBytes. The operator does the rest \
+             within ten minutes",
+        );
+    }
+
+    let since = reclaimed.disarmed_at.get_or_insert(Time(observed.now));
+    if observed.now < saturating_add(since.0, DISARM_PERIOD) {
+        working(
+            Step::Disarm(alarm),
+            "there is space again: disarming the alarm",
+        )
+    } else {
+        stalled(
+            "writes are refused: a member keeps raising the NOSPACE alarm although its database is small, so its disk \
+             is nearly full. Increase spec.storage.size, or free space on the disk",
+        )
+    }
+}
+
+/// Reports a reduced quota that the databases already exceed. No pod is created with it, because the first such member
+/// would block all writes.
+pub(super) fn quota_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
+    let observed = facts.observed;
+    let quota = observed
+        .spec
+        .etcd
+        .quota_backend_bytes
+        .as_ref()
+        .and_then(quantity::bytes)
+        .unwrap_or(DEFAULT_QUOTA);
+
+    // If the quota is not being reduced, the NOSPACE alarm reports a full database.
+    let mut sets = observed
+        .members
+        .values()
+        .filter_map(|member| member.set.as_ref());
+    if !sets.any(|set| set.quota.unwrap_or(DEFAULT_QUOTA) > quota) {
+        return None;
+    }
+    let members = observed.members.keys();
+    let sizes = members.filter_map(|number| Some(facts.status_of(*number)?.db_size));
+    // A member that ran out of memory reports no size, but must not restart with that quota either.
+    let stored = || quantity::bytes(&Quantity(observed.status.db_size.clone()?));
+    let largest = sizes.max().or_else(stored)?;
+    (largest >= quota).then(|| {
+        let message = format!(
+            "spec.etcd.quotaBackendBytes is {}, but the members' databases have {}: writes would be refused, so the \
+             change is not rolled out. Increase it, or delete keys and defragment the members first",
+            quantity::format_rounded(quota),
+            quantity::format_rounded(largest),
+        );
+        ConditionReason::new("QuotaTooSmall", message)
+    })
+}
+
+/// Defragments a member, after a leadership transfer if it is the leader. The others need not have a quorum without it,
+/// because it still responds and the alarm blocks writes anyway. With one of three members down, that check would never
+/// pass.
+fn reclaim_space(facts: &Facts<'_>, number: i64) -> Option<Step> {
+    let member = facts.observed.members.get(&number)?;
+    if facts.voters.len() > 1 && facts.is_leader(number) {
+        return Some(transfer_leadership(facts, number, member).unwrap_or(Step::Wait));
+    }
+    defragment_step(number, member)
+}
+
+/// The voters that respond, the leader last. Learners refuse to be defragmented.
+fn responding_voters<'a>(facts: &Facts<'a>) -> Vec<(i64, &'a StatusReport)> {
+    let all = facts.observed.members.iter();
+    let mut responding: Vec<_> = all
+        .filter_map(|(number, member)| {
+            let response = member.response.as_ref()?.as_ref().ok()?;
+            facts.is_voter(*number).then_some((*number, response))
+        })
+        .collect();
+    responding.sort_by_key(|(number, _)| (facts.is_leader(*number), Reverse(*number)));
+    responding
+}

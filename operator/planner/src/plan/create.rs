@@ -1,0 +1,156 @@
+//! Creating a member: its objects and its bootstrap record.
+
+use contract::{Action, Record};
+use sha2::{Digest, Sha256};
+
+use crate::observed::member::ObservedMember;
+
+use super::{
+    Facts, Step, Verdict, hex,
+    storage::{Claim, sizes_too_small},
+    wal,
+};
+
+/// Creates the bootstrap record, the PVCs and the StatefulSet, in this order: no pod may ever see a volume without a
+/// record.
+pub(super) fn create_objects(facts: &Facts<'_>, number: i64) -> Option<Step> {
+    let absent = ObservedMember::default();
+    let member = facts.observed.members.get(&number).unwrap_or(&absent);
+    if let Some(step) = recreate_pending_volume(facts, number, member) {
+        return Some(step);
+    }
+    if member.set.is_some() {
+        return None;
+    }
+    // The spec's quota would block all writes, or its volume size would not hold the data.
+    if sizes_too_small(facts).is_some() {
+        return Some(Step::Wait);
+    }
+
+    let Some(stored) = member.bootstrap_record() else {
+        return Some(match &member.record {
+            None => Step::Hold(number),
+            Some(unreadable) => Step::WriteRecord {
+                member: number,
+                record: new_record(facts, number, Action::Hold, None),
+                volume_uid: None,
+                replaces: Some(unreadable.preconditions.clone()),
+            },
+        });
+    };
+    Some(match &member.volume {
+        None if stored.action == Action::Hold => Step::CreateVolume(number),
+        // Its volume is lost, and must not be replaced by an empty one.
+        None => Step::Wait,
+        // The next PVC needs the same name.
+        Some(volume) if volume.deleting && volume.pending => Step::Wait,
+        // Its WAL is lost, and must not be replaced by an empty one.
+        Some(volume) if volume.lacks_wal() && stored.action != Action::Hold => Step::Wait,
+        Some(volume) => match wal::create_volume(number, volume) {
+            Some(step) => step,
+            // Its certificates are issued as soon as a CA can sign them.
+            None if !facts.has_certificates(number) => Step::Wait,
+            None => Step::CreateSet(number),
+        },
+    })
+}
+
+/// Deletes the Pending PVC of a member that never started, if the spec now has another size or StorageClass.
+///
+/// The StatefulSet is deleted first, because a PVC is not deleted while a pod uses it, and new pods would wait for the
+/// next PVC. If a volume is bound meanwhile, the PVC's resource version changes, and the API server refuses the
+/// deletion.
+fn recreate_pending_volume(
+    facts: &Facts<'_>,
+    member: i64,
+    observed_member: &ObservedMember,
+) -> Option<Step> {
+    let volume = observed_member.volume.as_ref()?;
+    let is_held = observed_member.bootstrap_record()?.action == Action::Hold
+        && facts.list_entry(member).is_none();
+    let is_outdated = |claim: &Claim<'_>| is_held && claim.needs_recreation();
+    let claim = Claim::of_member(facts, member, volume).find(is_outdated)?;
+    Some(match &observed_member.set {
+        Some(set) if set.deleting => Step::Wait,
+        Some(set) => Step::DeleteSet {
+            member,
+            set: set.preconditions.clone(),
+        },
+        None if claim.volume.deleting => Step::Wait,
+        None => claim.delete_step(),
+    })
+}
+
+/// Refuses to rewrite a record for another PVC than it was written for: the first PVC may hold data that the second
+/// lacks.
+pub(super) fn refuse_replaced_volume(
+    member: &str,
+    observed_member: &ObservedMember,
+    volume_uid: &str,
+) -> Option<Verdict> {
+    let written = observed_member.record.as_ref()?.volume_uid.as_ref()?;
+    (written != volume_uid).then(|| {
+        Verdict::stalled(
+            "VolumeReplaced",
+            format!(
+                "the PVC {member} was replaced while member {member} started for the first time. The first PVC may \
+                 hold its data. Restore that PVC, or delete the EtcdCluster with its PVCs and create it again"
+            ),
+        )
+    })
+}
+
+/// All members with their peer URLs, in the format of `--initial-cluster`.
+fn initial_cluster(facts: &Facts<'_>) -> String {
+    let mut members: Vec<String> = Vec::new();
+    for member in facts.voters.iter().chain(&facts.learners) {
+        let managed_name = facts
+            .member_number(member)
+            .map(|number| facts.observed.names.member(number));
+        let name = if member.name.is_empty() {
+            managed_name.unwrap_or_else(|| hex(member.id))
+        } else {
+            member.name.clone()
+        };
+        members.extend(member.peer_urls.iter().map(|url| format!("{name}={url}")));
+    }
+    members.sort();
+    members.join(",")
+}
+
+/// The record with which a member joins. It is valid for one pod and the current member list; another list gives
+/// another record ID.
+pub(super) fn join_record(facts: &Facts<'_>, number: i64, pod_uid: &str) -> Record {
+    let mut join = new_record(facts, number, Action::Join, Some(pod_uid));
+    join.initial_cluster = initial_cluster(facts);
+    join.token = facts.observed.names.token();
+    let list = Sha256::digest(join.initial_cluster.as_bytes());
+    join.record_id.push('-');
+    join.record_id.push_str(&::hex::encode(&list[..4]));
+    join
+}
+
+/// Builds a bootstrap record. Its ID depends only on what distinguishes it, so repeating a write whose response was
+/// lost is idempotent.
+pub fn new_record(facts: &Facts<'_>, number: i64, action: Action, pod_uid: Option<&str>) -> Record {
+    let names = &facts.observed.names;
+    let member = names.member(number);
+    let action_name = match action {
+        Action::Hold => "hold",
+        Action::New => "new",
+        Action::Join => "join",
+        Action::Run => "run",
+        Action::Restore => "restore",
+        Action::ForceNew => "force-new",
+    };
+    let suffix = pod_uid.map(|uid| format!("-{uid}")).unwrap_or_default();
+    Record {
+        record_id: format!("{action_name}-{member}{suffix}"),
+        cluster_uid: names.identity.clone(),
+        member,
+        action,
+        member_pod_uid: pod_uid.map(str::to_owned),
+        initial_cluster: String::new(),
+        token: String::new(),
+    }
+}

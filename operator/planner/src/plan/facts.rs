@@ -1,0 +1,557 @@
+//! Facts derived from the observed state: membership, health and quorum.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use contract::Action;
+use crds::{
+    duration,
+    status::{MemberStatus, Operation, Role},
+};
+use jiff::Timestamp;
+
+use crate::{
+    etcd::{ALARM, Alarm, AlarmKind, Hash, Member, StatusReport, USER_EMPTY},
+    observed::{Observed, member::ObservedMember, pod::DATA_LOST},
+    time::saturating_add,
+};
+
+use super::{grow::running_pod, hex};
+
+/// The smallest majority.
+pub fn quorum(members: usize) -> usize {
+    members / 2 + 1
+}
+
+/// The observed state of a cluster, with the queries that the rules share.
+#[derive(Clone, Debug)]
+pub struct Facts<'a> {
+    /// The observed state.
+    pub observed: &'a Observed,
+    /// The etcd cluster ID: from the status or, if that was lost, from PVCs and members.
+    pub cluster_id: Option<String>,
+    /// The voting members in etcd's member list.
+    pub voters: Vec<&'a Member>,
+    /// The learners in etcd's member list.
+    pub learners: Vec<&'a Member>,
+    /// The numbers of the members that the operator manages, by etcd member ID.
+    numbers: BTreeMap<u64, i64>,
+}
+
+impl<'a> Facts<'a> {
+    /// Derives the facts from the observed state.
+    pub fn of(observed: &'a Observed) -> Self {
+        let list = observed.member_list.as_deref().unwrap_or_default();
+        let (learners, voters) = list.iter().partition(|member| member.learner);
+        let stored = observed
+            .backups
+            .next_cluster_id()
+            .or(observed.status.cluster_id.as_ref());
+        Self {
+            cluster_id: stored.cloned().or_else(|| recover_cluster_id(observed)),
+            observed,
+            voters,
+            learners,
+            numbers: member_numbers(observed, list),
+        }
+    }
+
+    /// The number of an etcd member, if the operator manages it.
+    pub fn member_number(&self, member: &Member) -> Option<i64> {
+        self.numbers.get(&member.id).copied()
+    }
+
+    /// The members' names, separated by commas, for messages.
+    pub fn names_of(&self, numbers: impl IntoIterator<Item = i64>) -> String {
+        let names = numbers
+            .into_iter()
+            .map(|number| self.observed.names.member(number));
+        names.collect::<Vec<String>>().join(", ")
+    }
+
+    /// A member's entry in etcd's member list.
+    pub fn list_entry(&self, number: i64) -> Option<&'a Member> {
+        let all = self.voters.iter().chain(&self.learners);
+        all.copied()
+            .find(|member| self.member_number(member) == Some(number))
+    }
+
+    /// The numbers of the voters that the operator manages.
+    pub fn voter_numbers(&self) -> impl Iterator<Item = i64> {
+        self.voters
+            .iter()
+            .filter_map(|voter| self.member_number(voter))
+    }
+
+    /// The numbers of all managed members in etcd's member list, learners last.
+    pub fn listed_numbers(&self) -> impl Iterator<Item = i64> {
+        let all = self.voters.iter().chain(&self.learners);
+        all.filter_map(|member| self.member_number(member))
+    }
+
+    /// Whether a member has ever started in the cluster: etcd's member list has its name.
+    pub fn has_started(&self, number: i64) -> bool {
+        self.list_entry(number)
+            .is_some_and(|member| !member.name.is_empty())
+    }
+
+    /// Whether a member responds, has a leader and reports no error.
+    ///
+    /// Alarms do not count as errors, because every member reports the alarms of all. So a full member is healthy, but
+    /// a corrupt one is not. A member whose StatefulSet is scaled to zero is unhealthy, although it responds until the
+    /// StatefulSet controller acts.
+    pub fn is_healthy(&self, number: i64) -> bool {
+        let set = self
+            .observed
+            .members
+            .get(&number)
+            .and_then(|member| member.set.as_ref());
+        let response = self
+            .status_of(number)
+            .filter(|_| set.is_none_or(|set| !set.stopped));
+        response.is_some_and(|response| {
+            let alarm = |error: &String| error.contains(ALARM);
+            response.leader != 0 && response.errors.iter().all(alarm) && !self.is_corrupt(number)
+        })
+    }
+
+    /// Whether a CORRUPT alarm is active. A member that joins then could receive corrupt data.
+    pub fn has_corrupt_alarm(&self) -> bool {
+        self.observed.corrupt_alarms().next().is_some()
+    }
+
+    /// Whether a voter's data differs from the majority's. This needs an active CORRUPT alarm. The member that the
+    /// alarm names is verified by hashes, because a corrupt leader accuses the others.
+    pub fn is_corrupt(&self, number: i64) -> bool {
+        if !self.has_corrupt_alarm() || !self.is_voter(number) {
+            return false;
+        }
+        // Hashes were compared when its replacement began, and hashing takes long.
+        let operation = self.observed.status.operation.as_ref();
+        if operation.and_then(Operation::lost_member) == Some(number) {
+            return true;
+        }
+        let is_in_alarm = self.list_entry(number).is_some_and(|member| {
+            let kind = AlarmKind::Corrupt;
+            let member = member.id;
+            self.observed.alarms.contains(&Alarm { kind, member })
+        });
+        match (self.majority_hash(), self.observed.hashes.get(&number)) {
+            // The hash of a lagging member proves nothing yet.
+            (Some(majority), Some(hash)) => hash.revision >= majority.revision && *hash != majority,
+            (Some(_), None) => is_in_alarm,
+            // A user may have named the other member as the corrupt one.
+            (None, _) => {
+                let replace = &self.observed.replace;
+                let is_other_chosen = !replace.is_empty() && !replace.contains(&number);
+                is_in_alarm && self.voters.len() == 1 && !is_other_chosen
+            }
+        }
+    }
+
+    /// The key hash that a quorum of voters shares. At least two voters must share it.
+    pub fn majority_hash(&self) -> Option<Hash> {
+        let voters = self.voter_numbers();
+        let hashes: Vec<&Hash> = voters
+            .filter_map(|number| self.observed.hashes.get(&number))
+            .collect();
+        let min_voters = quorum(self.voters.len()).max(2);
+        let is_majority =
+            |hash: &&&Hash| hashes.iter().filter(|other| *other == *hash).count() >= min_voters;
+        hashes.iter().find(is_majority).map(|hash| **hash)
+    }
+
+    /// Whether a member responds at all, even if only with an authentication error.
+    pub fn is_responding(&self, number: i64) -> bool {
+        self.status_of(number).is_some() || self.refuses_operator(number)
+    }
+
+    /// Whether a member rejects the operator: authentication is enabled, and no certificate names the operator's user.
+    pub fn refuses_operator(&self, number: i64) -> bool {
+        let member = self.observed.members.get(&number);
+        let response = member.and_then(|member| member.response.as_ref());
+        response.is_some_and(|response| {
+            let refused = response.as_ref().err();
+            refused.is_some_and(|error| error.contains(USER_EMPTY))
+        })
+    }
+
+    /// Members in etcd's member list that the operator did not add. Their health is unknown.
+    pub fn unknown_members(&self) -> impl Iterator<Item = &'a Member> {
+        self.voters
+            .iter()
+            .chain(&self.learners)
+            .copied()
+            .filter(|member| self.member_number(member).is_none())
+    }
+
+    /// Whether there are more managed voters than `spec.replicas`. Unknown members never cause a scale-in.
+    pub fn has_too_many_voters(&self) -> bool {
+        self.voter_numbers().count() > self.desired_voters()
+    }
+
+    /// How many voters are healthy.
+    pub fn healthy_voters(&self) -> usize {
+        let voters = self.voter_numbers();
+        voters.filter(|number| self.is_healthy(*number)).count()
+    }
+
+    /// Whether there is at least one voter, all voters are healthy, and no CORRUPT alarm is active.
+    pub fn all_voters_healthy(&self) -> bool {
+        let all = self.healthy_voters() == self.voters.len();
+        all && !self.voters.is_empty() && !self.has_corrupt_alarm()
+    }
+
+    /// Whether all voters other than this member are healthy.
+    pub fn others_healthy(&self, number: i64) -> bool {
+        let is_healthy_voter = self.is_voter(number) && self.is_healthy(number);
+        let others = self.voters.len() - usize::from(self.is_voter(number));
+        self.healthy_voters() - usize::from(is_healthy_voter) == others
+    }
+
+    /// Whether etcd accepts another member. Even for a learner, a quorum of the enlarged cluster must be connected.
+    pub fn can_add_member(&self) -> bool {
+        let voters = self.voters.len();
+        !self.has_corrupt_alarm() && (voters == 1 || self.healthy_voters() >= quorum(voters + 1))
+    }
+
+    /// Whether a member may join to reach `spec.replicas`. With an even number of voters it may also join while one is
+    /// unhealthy: the quorum stays the same, and the cluster tolerates one more failure.
+    pub fn can_join(&self) -> bool {
+        let even = self.voters.len().is_multiple_of(2);
+        self.all_voters_healthy() || (even && self.can_add_member())
+    }
+
+    /// The desired number of members, `spec.replicas`.
+    pub fn desired_voters(&self) -> usize {
+        usize::try_from(self.observed.spec.replicas).unwrap_or_default()
+    }
+
+    /// How many voters are missing.
+    pub fn missing_voters(&self) -> usize {
+        self.desired_voters().saturating_sub(self.voters.len())
+    }
+
+    /// How many members join together: two, or one if the number of voters is even. An even number costs one more voter
+    /// and tolerates no more failures.
+    pub fn join_batch_size(&self) -> usize {
+        match self.voters.len() % 2 {
+            1 => self.missing_voters().min(2),
+            _ => self.missing_voters().min(1),
+        }
+    }
+
+    /// Whether a member is a voter in etcd's member list.
+    pub fn is_voter(&self, number: i64) -> bool {
+        self.list_entry(number)
+            .is_some_and(|member| !member.learner)
+    }
+
+    /// A member's entry in the last written status.
+    pub fn last_status(&self, number: i64) -> Option<&'a MemberStatus> {
+        let name = self.observed.names.member(number);
+        self.observed
+            .status
+            .members
+            .iter()
+            .find(|member| member.name == name)
+    }
+
+    /// Whether a member was a voter according to the last written status.
+    pub fn was_voter(&self, number: i64) -> bool {
+        let last = self.last_status(number).map(|last| last.role);
+        matches!(last, Some(Role::Leader | Role::Voter))
+    }
+
+    /// The members whose bootstrap record says `run`. Without etcd's member list this is the best estimate of the
+    /// voters.
+    pub fn established_members(&self) -> Vec<i64> {
+        let runs = |member: &ObservedMember| {
+            member.bootstrap_record().map(|record| record.action) == Some(Action::Run)
+        };
+        let established = self
+            .observed
+            .members
+            .iter()
+            .filter(|(_, member)| runs(member));
+        established.map(|(number, _)| *number).collect()
+    }
+
+    /// A member's response to the status request.
+    pub(super) fn status_of(&self, number: i64) -> Option<&'a StatusReport> {
+        let member = self.observed.members.get(&number)?;
+        member.response.as_ref()?.as_ref().ok()
+    }
+
+    /// Whether a member reports another cluster ID than the known one.
+    pub fn is_foreign(&self, number: i64) -> bool {
+        let reported = self
+            .status_of(number)
+            .map(|response| response.cluster_id)
+            .filter(|id| *id != 0)
+            .map(hex);
+        reported.is_some() && self.cluster_id.is_some() && reported != self.cluster_id
+    }
+
+    /// Whether a member reports itself as the leader.
+    pub fn is_leader(&self, number: i64) -> bool {
+        let own_value = self.list_entry(number).map(|member| member.id);
+        own_value.is_some() && self.status_of(number).map(|response| response.leader) == own_value
+    }
+
+    /// Whether a learner is healthy and has nearly all of the voters' log.
+    pub fn is_caught_up(&self, number: i64) -> bool {
+        self.is_healthy(number) && self.has_recent_log(number)
+    }
+
+    /// Whether a member's raft index is at least 90% of the voters' highest, which is etcd's criterion for promotion.
+    pub fn has_recent_log(&self, number: i64) -> bool {
+        let voters = self.voter_numbers();
+        let indexes = voters.filter_map(|voter| Some(self.status_of(voter)?.raft_index));
+        let leader = u128::from(indexes.max().unwrap_or_default());
+        let own_value = self.status_of(number).map(|response| response.raft_index);
+        own_value.is_some_and(|own_value| u128::from(own_value) * 10 >= leader * 9)
+    }
+
+    /// Whether a user has named a voter as corrupt, and another voter is healthy.
+    fn has_user_named_corrupt(&self) -> bool {
+        let named = |number: &i64| self.observed.replace.contains(number);
+        let mut others = self.voter_numbers().filter(|number| !named(number));
+        others.any(|number| self.is_healthy(number))
+            && self.voter_numbers().any(|number| named(&number))
+    }
+
+    /// Whether this voter can be removed. The others must have a quorum without it and, if it serves, must all be
+    /// healthy.
+    ///
+    /// During a CORRUPT alarm only a corrupt member is removed, because the others determine which data is right. Once
+    /// a user has named the corrupt member, an unhealthy one may be removed first.
+    pub fn can_spare(&self, number: i64) -> bool {
+        let is_healthy = self.is_healthy(number);
+        let is_suspect = self.is_corrupt(number) || self.observed.replace.contains(&number);
+        if self.has_corrupt_alarm() && !is_suspect && (is_healthy || !self.has_user_named_corrupt())
+        {
+            return false;
+        }
+        let others = self.voters.len().saturating_sub(1);
+        let healthy = self
+            .healthy_voters()
+            .saturating_sub(usize::from(is_healthy));
+        // During a CORRUPT alarm no member serves clients.
+        let serves = is_healthy && !self.has_corrupt_alarm();
+        others > 0 && healthy >= quorum(others) && (!serves || healthy == others)
+    }
+
+    /// Whether the others keep a quorum while this voter is down for a moment.
+    pub fn can_pause(&self, number: i64) -> bool {
+        let is_healthy = self.is_voter(number) && self.is_healthy(number);
+        self.healthy_voters() - usize::from(is_healthy) >= quorum(self.voters.len())
+    }
+
+    /// Whether the certificates that a member's pod mounts exist, or it needs none.
+    pub fn has_certificates(&self, number: i64) -> bool {
+        !self.observed.names.tls_mode().has_certificates()
+            || self.observed.pki.members.contains_key(&number)
+    }
+
+    /// Whether a member has a StatefulSet, a bootstrap record or a PVC. A terminating pod alone does not count.
+    pub fn has_objects(&self, number: i64) -> bool {
+        let member = self.observed.members.get(&number);
+        member.is_some_and(|member| {
+            member.set.is_some() || member.record.is_some() || member.volume.is_some()
+        })
+    }
+
+    /// Whether a member was removed from etcd. Its bootstrap record says that it belongs to the cluster, but the member
+    /// list, which was read after the record, lacks it. A member that left before it joined is known by its retired PVC.
+    pub fn is_removed(&self, number: i64) -> bool {
+        let member = self.observed.members.get(&number);
+        let action = member
+            .and_then(ObservedMember::bootstrap_record)
+            .map(|record| record.action);
+        let has_joined = matches!(action, Some(Action::Run | Action::Join | Action::ForceNew));
+        let is_retired = action.is_some() && self.observed.retired.contains_key(&number);
+        self.observed.member_list.is_some()
+            && self.cluster_id.is_some()
+            && (has_joined || is_retired)
+            && self.list_entry(number).is_none()
+    }
+
+    /// Members whose bootstrap record says `force-new`. It says so while any object of a discarded member is left.
+    pub fn forced_members(&self) -> impl Iterator<Item = i64> {
+        let forced = |member: &ObservedMember| {
+            let action = member.bootstrap_record().map(|record| record.action);
+            action == Some(Action::ForceNew)
+        };
+        self.observed
+            .members
+            .iter()
+            .filter_map(move |(number, member)| forced(member).then_some(*number))
+    }
+
+    /// Members that exist and are not voters yet. Those that have caught up come first, then those with a running pod,
+    /// then the lowest number.
+    pub fn pending_members(&self) -> Vec<i64> {
+        let learners = self
+            .learners
+            .iter()
+            .filter_map(|learner| self.member_number(learner));
+        let known = self.observed.members.keys().copied();
+        let all: BTreeSet<i64> = known
+            .filter(|number| self.has_objects(*number))
+            .chain(learners)
+            .collect();
+        let mut pending: Vec<i64> = all
+            .into_iter()
+            .filter(|number| !self.is_voter(*number) && !self.is_removed(*number))
+            .collect();
+        let runs = |number| {
+            self.observed
+                .members
+                .get(&number)
+                .and_then(running_pod)
+                .is_some()
+        };
+        pending.sort_by_key(|number| (!self.is_caught_up(*number), !runs(*number)));
+        pending
+    }
+
+    /// Why a member is unreachable, if the cause is its node, pod or volume attachment rather than its process.
+    pub fn unreachable_reason(&self, number: i64) -> Option<String> {
+        self.node_problem(number)
+            .or_else(|| self.stuck_terminating(number, Duration::ZERO))
+            .or_else(|| self.stuck_attaching(number))
+    }
+
+    /// Since when a member's node is unreachable, or when its pod should have terminated, if known.
+    pub fn unreachable_since(&self, number: i64) -> Option<Timestamp> {
+        if self.node_problem(number).is_some() {
+            let node = self.last_status(number)?.node.as_ref()?;
+            return self.observed.nodes.get(node)?.since;
+        }
+        self.observed
+            .members
+            .get(&number)?
+            .pod
+            .as_ref()?
+            .deletion_deadline
+    }
+
+    /// A message if a member's node is gone or not ready.
+    pub fn node_problem(&self, number: i64) -> Option<String> {
+        let member = self.observed.names.member(number);
+        let name = self.last_status(number)?.node.as_ref()?;
+        let node = self.observed.nodes.get(name)?;
+        if node.gone {
+            Some(format!("the node {name} of member {member} is gone"))
+        } else if !node.ready {
+            Some(format!("the node {name} of member {member} is not ready"))
+        } else {
+            None
+        }
+    }
+
+    /// A message if a member's pod still exists `patience` after it should have terminated.
+    pub fn stuck_terminating(&self, number: i64, timeout: Duration) -> Option<String> {
+        let pod = self.observed.members.get(&number)?.pod.as_ref()?;
+        let late = saturating_add(pod.deletion_deadline?, timeout) < self.observed.now;
+        let member = self.observed.names.member(number);
+        late.then(|| format!("the pod of member {member} does not terminate"))
+    }
+
+    /// A message if a member's pod has waited for its sandbox for longer than `unreachableTimeout`. Its volume may
+    /// never attach.
+    fn stuck_attaching(&self, number: i64) -> Option<String> {
+        let pod = self.observed.members.get(&number)?.pod.as_ref()?;
+        let timeout = duration::parse(&self.observed.spec.repair.unreachable_timeout)?;
+        let over = saturating_add(pod.sandbox_not_ready_since?, timeout) <= self.observed.now;
+        let member = self.observed.names.member(number);
+        over.then(|| format!("the volume of member {member} cannot be attached to its node"))
+    }
+
+    /// Whether a member's data is lost: its PVC or volume is gone, or the server found the volume empty.
+    pub fn has_lost_data(&self, number: i64) -> bool {
+        let Some(member) = self.observed.members.get(&number) else {
+            // It is in etcd's member list, but has no Kubernetes objects left.
+            return self.list_entry(number).is_some();
+        };
+        let has_begun = member
+            .bootstrap_record()
+            .is_some_and(|record| record.action != Action::Hold);
+        let volume = member
+            .volume
+            .as_ref()
+            .is_none_or(|volume| volume.is_lost_or_deleting() || volume.lacks_wal())
+            && (member.set.is_some() || has_begun);
+        let refused = member.pod.as_ref().and_then(|pod| pod.refused.as_ref());
+        volume || refused.is_some_and(|refused| refused.reason == DATA_LOST)
+    }
+}
+
+/// Maps etcd member IDs to member numbers. A member is recognized by its peer URL or, if a user changed that, by its ID
+/// or name.
+fn member_numbers(observed: &Observed, list: &[Member]) -> BTreeMap<u64, i64> {
+    let by_url = list
+        .iter()
+        .filter_map(|entry| Some((entry.id, observed.names.number_of_urls(&entry.peer_urls)?)));
+    let mut numbers: BTreeMap<u64, i64> = by_url.collect();
+    for entry in list {
+        let known: BTreeSet<i64> = numbers.values().copied().collect();
+        let mut others = observed.members.iter();
+        let matching = others.find(|(number, member)| {
+            !known.contains(number) && is_entry_of(observed, **number, member, entry)
+        });
+        if let Some((number, _)) = matching {
+            numbers.entry(entry.id).or_insert(*number);
+        }
+    }
+    numbers
+}
+
+/// Whether an entry of the member list is this member, although it has none of its URLs. The member ID decides, if the
+/// status has it. Otherwise the name decides, except for a member that has yet to join: an unknown member can have the
+/// same name.
+fn is_entry_of(observed: &Observed, number: i64, member: &ObservedMember, entry: &Member) -> bool {
+    let name = observed.names.member(number);
+    let last = observed
+        .status
+        .members
+        .iter()
+        .find(|last| last.name == name);
+    match last.and_then(|last| last.member_id.as_ref()) {
+        Some(id) => *id == hex(entry.id),
+        None => {
+            let held = member.bootstrap_record().map(|record| record.action) == Some(Action::Hold);
+            entry.name == name && !held
+        }
+    }
+}
+
+/// Recovers the cluster ID from PVCs and members after the status was lost. All of them must agree.
+fn recover_cluster_id(observed: &Observed) -> Option<String> {
+    let ids = observed
+        .members
+        .values()
+        .filter_map(|member| member.volume.as_ref()?.cluster_id.clone());
+    let retired = observed
+        .retired
+        .values()
+        .filter_map(|volume| volume.cluster_id.clone());
+    let mut ids: Vec<String> = ids.chain(retired).collect();
+    let responses = observed
+        .members
+        .iter()
+        .filter(|(number, _)| !observed.backups.is_staged(**number))
+        .filter_map(|(_, member)| member.response.as_ref()?.as_ref().ok());
+    // The cluster ID of a first member is not durable until it has elected itself leader.
+    let responses = responses.filter(|response| response.leader != 0 && response.cluster_id != 0);
+    ids.extend(responses.map(|response| hex(response.cluster_id)));
+    ids.sort();
+    ids.dedup();
+    match ids.as_slice() {
+        [one] => Some(one.clone()),
+        _ => None,
+    }
+}

@@ -1,0 +1,164 @@
+//! Removing a member: from the client Service, from leadership and from etcd's member list, then its objects and its
+//! PVC.
+
+use crds::{
+    EtcdClusterStatus,
+    status::{Operation, OperationType},
+};
+
+use crate::observed::{member::ObservedMember, pod::FOREIGN_DATA};
+
+use super::{Facts, Step, Verdict, leadership::transfer_leadership};
+
+/// The next step in removing a member. `None` when only its terminating pod and its retired PVC are left; the retention
+/// policy decides about the PVC.
+pub(super) fn remove_member(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
+    let number = operation.member;
+    let member = facts.observed.names.member(number);
+    let reason = match operation.r#type {
+        OperationType::Shrink => "Shrinking",
+        OperationType::Abandon => "AbandoningLearner",
+        _ => "Replacing",
+    };
+    let working = |step, message: &str| {
+        Some(Verdict::working(
+            step,
+            reason,
+            format!("{member}: {message}"),
+        ))
+    };
+
+    if facts.observed.member_list.is_none() {
+        return working(Step::Wait, "waiting for a quorum of healthy members");
+    }
+    let absent = ObservedMember::default();
+    let member = facts.observed.members.get(&number).unwrap_or(&absent);
+    if let Some(listed) = facts.list_entry(number) {
+        if facts.is_voter(number) && !facts.can_spare(number) {
+            let message = "waiting until enough other members are healthy to remove it";
+            return working(Step::Wait, message);
+        }
+        if let Some(step) = remove_from_service(number, member) {
+            return working(step, "removing it from the client Service");
+        }
+        if facts.is_voter(number) && facts.is_leader(number) {
+            return match transfer_leadership(facts, number, member) {
+                Some(step) => working(step, "transferring leadership"),
+                None => working(Step::Wait, "waiting for a member that can become leader"),
+            };
+        }
+        let step = Step::RemoveMember {
+            member: number,
+            id: listed.id,
+        };
+        return working(step, "removing it from etcd's member list");
+    }
+
+    if let Some(volume) = member.volume.as_ref().filter(|_| has_foreign_data(member)) {
+        // Record this while the pod still reports it: the operator never deletes such a PVC.
+        let step = Step::RetireVolume {
+            member: number,
+            volume: volume.preconditions.clone(),
+            by: FOREIGN_DATA,
+        };
+        return working(step, "its volume belongs to another member and is kept");
+    }
+
+    if let Some(set) = &member.set {
+        let step = if set.deleting {
+            Step::Wait
+        } else {
+            Step::DeleteSet {
+                member: number,
+                set: set.preconditions.clone(),
+            }
+        };
+        return working(step, "deleting its pod");
+    }
+
+    if let Some(volume) = &member.volume {
+        // Members discarded in a quorum recovery may have writes that no other member has, so their PVCs are kept.
+        let by = match facts.forced_members().next() {
+            Some(_) => OperationType::Recover,
+            None => operation.r#type,
+        };
+        let step = Step::RetireVolume {
+            member: number,
+            volume: volume.preconditions.clone(),
+            by: by.name(),
+        };
+        return working(step, "marking its PVC as retired");
+    }
+
+    let record = member.record.as_ref()?;
+    let step = Step::DeleteRecord {
+        member: number,
+        record: record.preconditions.clone(),
+    };
+    working(step, "deleting its bootstrap record")
+}
+
+/// The member that the operation in progress removes.
+pub fn leaving_member(status: &EtcdClusterStatus) -> Option<i64> {
+    let operation = status.operation.as_ref()?;
+    operation
+        .r#type
+        .removes_member()
+        .then_some(operation.member)
+}
+
+/// Members whose pods are about to terminate permanently. New pods may be scheduled on their nodes.
+pub fn departing_members(facts: &Facts<'_>) -> Vec<i64> {
+    let leaving = leaving_member(&facts.observed.status);
+    facts
+        .observed
+        .members
+        .keys()
+        .copied()
+        .filter(|number| {
+            Some(*number) == leaving || facts.is_removed(*number) || !facts.has_objects(*number)
+        })
+        .collect()
+}
+
+/// The leaving member, unless it may be needed. Its removal needs a quorum, which may need its vote. So while there is
+/// no quorum, a leaving voter is maintained like any other member.
+pub(super) fn dispensable_member(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<i64> {
+    leaving_member(status)
+        .filter(|number| facts.observed.member_list.is_some() || !facts.was_voter(*number))
+}
+
+/// Whether the next step for a leaving voter is its removal from etcd's member list.
+pub(super) fn is_removed_next(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
+    let is_spare = facts.is_voter(number) && facts.can_spare(number);
+    is_spare && remove_from_service(number, member).is_none() && !facts.is_leader(number)
+}
+
+/// Whether the server reported that the volume holds another member's data.
+fn has_foreign_data(member: &ObservedMember) -> bool {
+    let refused = member.pod.as_ref().and_then(|pod| pod.refused.as_ref());
+    refused.is_some_and(|refused| refused.reason == FOREIGN_DATA)
+}
+
+/// Removes a member from the client Service, because requests would fail while it leaves. The template is changed
+/// before the pod, so that a pod that is recreated meanwhile does not get the label.
+pub(super) fn remove_from_service(number: i64, member: &ObservedMember) -> Option<Step> {
+    if let Some(set) = member
+        .set
+        .as_ref()
+        .filter(|set| set.serving && !set.deleting)
+    {
+        return Some(Step::UnserveSet {
+            member: number,
+            set: set.preconditions.clone(),
+        });
+    }
+    let pod = member
+        .pod
+        .as_ref()
+        .filter(|pod| pod.serving && !pod.deleting)?;
+    Some(Step::UnservePod {
+        member: number,
+        pod: pod.preconditions.uid.clone(),
+    })
+}

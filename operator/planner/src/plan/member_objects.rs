@@ -1,0 +1,188 @@
+//! Maintains each member's own objects outside of operations.
+
+use contract::Action;
+use crds::EtcdClusterStatus;
+
+use crate::observed::member::ObservedMember;
+
+use super::{
+    Facts, Step, Verdict, alarms::quota_too_small, create::new_record, deferred,
+    leave::dispensable_member, stopped::is_fenced,
+};
+
+/// Updates the PVC, bootstrap record, labels, peer URL or StatefulSet of the first member that needs it.
+pub(super) fn maintain_member_objects(
+    facts: &Facts<'_>,
+    status: &mut EtcdClusterStatus,
+) -> Option<Verdict> {
+    let message = "updating a member's objects";
+    next_step(facts, status).map(|step| Verdict::working(step, "Arranging", message))
+}
+
+fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Step> {
+    let leaving = dispensable_member(facts, status);
+    let mut staying = facts
+        .observed
+        .members
+        .iter()
+        .filter(|(number, _)| Some(**number) != leaving && !facts.is_removed(**number));
+    staying
+        .find_map(|(number, member)| {
+            record_cluster_id(facts, *number, member)
+                .or_else(|| set_record_to_run(facts, *number, member))
+                .or_else(|| announce_record(*number, member))
+                .or_else(|| add_to_service(facts, *number, member))
+                .or_else(|| reset_peer_url(facts, *number))
+        })
+        .or_else(|| deferred::first_not_deferred(facts, missing_sets(facts, leaving)))
+}
+
+/// Steps that recreate missing StatefulSets. A leaving member must run as long as it is a voter, because its removal
+/// needs a quorum, which may need its vote.
+pub(super) fn missing_sets(facts: &Facts<'_>, leaving: Option<i64>) -> impl Iterator<Item = Step> {
+    let members = facts.observed.members.iter();
+    let staying = members.filter(move |(number, _)| {
+        !facts.is_removed(**number) && (Some(**number) != leaving || facts.was_voter(**number))
+    });
+    staying.filter_map(|(number, member)| recreate_set(facts, *number, member))
+}
+
+/// Annotates the PVC with the cluster ID before the member's record says `run`. Even after the status is lost, what
+/// remains must prevent a second bootstrap.
+fn record_cluster_id(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Step> {
+    let stored = facts.observed.status.cluster_id.as_ref()?;
+    let volume = member.volume.as_ref().filter(|volume| !volume.deleting)?;
+    // A cluster that adopts the PVCs has no other way to know whether the peer URLs use TLS.
+    let missing =
+        volume.cluster_id.is_none() || volume.tls_mode != Some(facts.observed.names.tls_mode());
+    (missing && facts.has_started(number)).then(|| Step::NoteCluster {
+        member: number,
+        cluster_id: stored.clone(),
+        volume: volume.preconditions.clone(),
+    })
+}
+
+/// Sets the record of a member that has started to `run`. From then on it refuses to start without its data.
+fn set_record_to_run(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Step> {
+    let run = || {
+        Some(Step::WriteRecord {
+            member: number,
+            record: new_record(facts, number, Action::Run, None),
+            volume_uid: None,
+            replaces: member
+                .record
+                .as_ref()
+                .map(|record| record.preconditions.clone()),
+        })
+    };
+    match member.bootstrap_record() {
+        Some(record) if record.action == Action::Run => None,
+        // While the record says `force-new`, the discarded members are not started.
+        Some(record) if record.action == Action::ForceNew && has_removed_members(facts) => None,
+        // It has started in a cluster whose ID is in the status, so an empty volume would mean lost data.
+        Some(_) if facts.has_started(number) && facts.observed.status.cluster_id.is_some() => run(),
+        Some(_) => None,
+        // The record was deleted, so the member's history is unknown. With `run`, a member with data starts, and one
+        // with an empty volume stops and is reported.
+        None if member.set.is_some() || has_cluster_id(member) => run(),
+        None => None,
+    }
+}
+
+/// Whether any object of a removed member is left.
+fn has_removed_members(facts: &Facts<'_>) -> bool {
+    facts
+        .observed
+        .members
+        .keys()
+        .any(|number| facts.is_removed(*number))
+}
+
+/// Whether a member's PVC is annotated with a cluster ID.
+fn has_cluster_id(member: &ObservedMember) -> bool {
+    member
+        .volume
+        .as_ref()
+        .is_some_and(|volume| volume.cluster_id.is_some())
+}
+
+fn announce_record(number: i64, member: &ObservedMember) -> Option<Step> {
+    let record = member.bootstrap_record()?;
+    let pod = member.pod.as_ref().filter(|pod| !pod.deleting)?;
+    let is_for_pod = record
+        .member_pod_uid
+        .as_ref()
+        .is_none_or(|uid| *uid == pod.preconditions.uid);
+    let is_announced = pod.record.as_ref() == Some(&record.record_id);
+    (is_for_pod && !is_announced && record.action != Action::Hold).then(|| Step::Announce {
+        member: number,
+        record: record.record_id.clone(),
+        pod: pod.preconditions.uid.clone(),
+    })
+}
+
+/// Adds a voter whose record says `run` to the client Service. The template is labelled first, so that a recreated pod
+/// serves even while no operator runs.
+fn add_to_service(
+    facts: &Facts<'_>,
+    number: i64,
+    observed_member: &ObservedMember,
+) -> Option<Step> {
+    facts.observed.status.cluster_id.as_ref()?;
+    let is_voter = facts
+        .list_entry(number)
+        .is_some_and(|member| !member.learner);
+    if is_fenced(facts, number) {
+        return None;
+    }
+    let is_established = observed_member
+        .bootstrap_record()
+        .is_some_and(|record| record.action == Action::Run);
+    let set = observed_member
+        .set
+        .as_ref()
+        .filter(|set| is_voter && is_established && !set.deleting)?;
+    if !set.serving {
+        return Some(Step::ServeSet {
+            member: number,
+            set: set.preconditions.clone(),
+        });
+    }
+    let pod = observed_member
+        .pod
+        .as_ref()
+        .filter(|pod| !pod.deleting && !pod.serving)?;
+    Some(Step::ServePod {
+        member: number,
+        pod: pod.preconditions.uid.clone(),
+    })
+}
+
+/// Resets a peer URL that a user changed in etcd to the pod's DNS name. An IP address is valid for one pod only.
+fn reset_peer_url(facts: &Facts<'_>, member: i64) -> Option<Step> {
+    let listed = facts.list_entry(member)?;
+    let known = facts.observed.names.number_of_urls(&listed.peer_urls);
+    known.is_none().then_some(Step::MoveMember {
+        member,
+        id: listed.id,
+    })
+}
+
+/// Recreates a member's deleted StatefulSet on its existing PVC.
+fn recreate_set(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Step> {
+    let volume = member
+        .volume
+        .as_ref()
+        .is_some_and(|volume| !volume.deleting && !volume.lacks_wal());
+    let runs = member
+        .bootstrap_record()
+        .is_some_and(|record| record.action == Action::Run);
+    let missing = member.set.is_none() && volume && runs && facts.has_certificates(number);
+    // Without the member list, it may be a member that a quorum recovery discarded.
+    if facts.observed.member_list.is_none() && facts.forced_members().next().is_some() {
+        return None;
+    }
+    // With too small a quota it would block all writes. Without a quorum there are no writes anyway.
+    let refused = facts.observed.member_list.is_some() && quota_too_small(facts).is_some();
+    (missing && !refused).then_some(Step::CreateSet(number))
+}

@@ -1,0 +1,328 @@
+//! Operations: which one is in progress, and which begins next.
+//!
+//! The observed state determines both. So an operation is rediscovered after the status was lost, and is superseded
+//! when the spec changes.
+
+use std::time::Duration;
+
+use contract::Action;
+use crds::{
+    EtcdClusterStatus, duration,
+    status::{Abandoned, Operation, OperationType},
+};
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
+use crate::{
+    observed::{Observed, member::ObservedMember},
+    time::{backoff, saturating_add},
+};
+
+use super::{
+    Facts, Verdict, bootstrap::bootstrap, defrag, grow::join_members, leave::remove_member, repair,
+    roll, scale_in::scale_in_candidate,
+};
+
+/// After this time an operation is overdue. It continues, and a condition reports it.
+const OVERDUE_AFTER: SignedDuration = SignedDuration::from_mins(10);
+/// The backoff after an abandoned learner. It doubles with each one.
+const ABANDONED_BACKOFF: Duration = Duration::from_secs(60);
+/// The maximum backoff after an abandoned learner.
+const MAX_ABANDONED_BACKOFF: Duration = Duration::from_secs(3600);
+
+/// Sets `status.operation` to the operation that is in progress, if any.
+pub(super) fn select_operation(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
+    let observed = facts.observed;
+    let current = status.operation.take();
+    if let Some(late) = current
+        .as_ref()
+        .and_then(|current| member_to_abandon(facts, current))
+    {
+        let before = status.abandoned.as_ref().map_or(0, |before| before.count);
+        status.abandoned = Some(Abandoned {
+            count: before.saturating_add(1),
+            last: Time(observed.now),
+        });
+        status.operation = Some(new_operation(observed, OperationType::Abandon, late, None));
+        return;
+    }
+
+    let joined = current.as_ref().is_some_and(|current| {
+        let mut joining = current.joining_members().peekable();
+        joining.peek().is_some() && joining.all(|number| facts.is_voter(number))
+    });
+    if joined {
+        status.abandoned = None;
+    }
+
+    let current = current
+        .filter(|current| is_needed(facts, status, current))
+        .filter(|current| !repair::is_preempted(facts, status, current));
+    status.operation = current.or_else(|| {
+        let begun = next_operation(facts, status)?;
+        repair::record_replacement(facts, status, &begun);
+        Some(begun)
+    });
+
+    if let Some(operation) = &mut status.operation
+        && operation.r#type != OperationType::Bootstrap
+        && observed.member_list.is_some()
+    {
+        let since = operation.learner_since.take();
+        let behind = lagging_learner(facts, operation).is_some();
+        operation.learner_since = behind.then(|| since.unwrap_or(Time(observed.now)));
+    }
+}
+
+/// The joining members of an operation, except fenced ones. A user stopped those on purpose, to inspect their volumes.
+fn awaited_members(facts: &Facts<'_>, operation: &Operation) -> impl Iterator<Item = i64> {
+    let joining = operation.joining_members();
+    joining.filter(|number| !facts.observed.fenced.contains(number))
+}
+
+/// A learner of the operation that has not caught up. A learner that has caught up costs nothing while it waits for
+/// promotion. Neither does a member that waits for a node and is not in etcd's member list.
+fn lagging_learner(facts: &Facts<'_>, operation: &Operation) -> Option<i64> {
+    let mut learners = awaited_members(facts, operation).filter(|number| {
+        let listed = facts.list_entry(*number);
+        listed.is_some_and(|member| member.learner)
+    });
+    learners.find(|number| !facts.is_caught_up(*number))
+}
+
+/// Whether the spec and the members' state still require an operation.
+fn is_needed(facts: &Facts<'_>, status: &EtcdClusterStatus, operation: &Operation) -> bool {
+    let number = operation.member;
+    if operation.r#type == OperationType::Defragment {
+        return defrag::is_needed(facts, status, operation);
+    }
+    if operation.r#type == OperationType::Roll {
+        return roll::is_needed(facts, number);
+    }
+    // An earlier rule runs a recovery; see `recover.rs`.
+    if operation.r#type == OperationType::Recover {
+        return false;
+    }
+    if operation.r#type == OperationType::Bootstrap || facts.observed.member_list.is_none() {
+        return true;
+    }
+
+    let learner = facts
+        .list_entry(number)
+        .is_some_and(|member| member.learner);
+    match operation.r#type {
+        OperationType::Bootstrap
+        | OperationType::Defragment
+        | OperationType::Roll
+        | OperationType::Recover => true,
+        OperationType::Grow => {
+            let joining = operation
+                .members()
+                .filter(|number| !facts.is_voter(*number))
+                .count();
+            let lacks_partner = joining < facts.join_batch_size() && is_backoff_over(facts, status);
+            joining > 0
+                && joining <= facts.join_batch_size()
+                && !lacks_partner
+                && !operation.members().any(|number| facts.is_removed(number))
+        }
+        OperationType::Shrink if learner => {
+            surplus_members(facts, &facts.pending_members()).contains(&number)
+        }
+        OperationType::Shrink if facts.is_voter(number) => {
+            // If this member waits for an unhealthy one to recover, the unhealthy one is removed instead.
+            let best = facts.can_spare(number) || scale_in_candidate(facts) == Some(number);
+            let fenced = facts.observed.fenced.contains(&number);
+            facts.has_too_many_voters() && best && !fenced
+        }
+        OperationType::Abandon if facts.is_voter(number) => false,
+        OperationType::Replace if facts.is_voter(number) => repair::is_needed(facts, operation),
+        OperationType::Shrink | OperationType::Replace | OperationType::Abandon => {
+            learner || facts.has_objects(number)
+        }
+    }
+}
+
+/// A joining member to abandon: it did not catch up in time, lost its volume, or its node is gone. As a learner it
+/// would make the leader send a snapshot again and again.
+fn member_to_abandon(facts: &Facts<'_>, operation: &Operation) -> Option<i64> {
+    let joins = matches!(
+        operation.r#type,
+        OperationType::Grow | OperationType::Replace
+    );
+    if !joins || facts.observed.member_list.is_none() {
+        return None;
+    }
+    let mut joining = awaited_members(facts, operation).filter(|number| !facts.is_voter(*number));
+    let is_hopeless = |number: &i64| {
+        let wasted = repair::has_successor_timed_out(facts, *number);
+        facts.has_lost_data(*number) || is_stranded(facts, *number) || wasted
+    };
+    if let Some(hopeless) = joining.find(is_hopeless) {
+        return Some(hopeless);
+    }
+    let since = operation.learner_since.as_ref()?;
+    let limit = duration::parse(&facts.observed.spec.repair.learner_timeout)?;
+    let overdue = saturating_add(since.0, limit) < facts.observed.now;
+    lagging_learner(facts, operation).filter(|_| overdue)
+}
+
+/// Whether a new member has been unreachable for `unreachableTimeout`, as for a voter. Waiting to be scheduled does not
+/// count.
+fn is_stranded(facts: &Facts<'_>, number: i64) -> bool {
+    let pod = facts
+        .observed
+        .members
+        .get(&number)
+        .and_then(|member| member.pod.as_ref());
+    // A deleted node has no timestamp.
+    let since = facts.unreachable_since(number).or_else(|| pod?.since);
+    let timeout = duration::parse(&facts.observed.spec.repair.unreachable_timeout);
+    let due = since
+        .zip(timeout)
+        .map(|(since, timeout)| saturating_add(since, timeout));
+    facts.unreachable_reason(number).is_some() && due.is_some_and(|due| due <= facts.observed.now)
+}
+
+/// When the backoff after an abandoned learner ends.
+pub(super) fn backoff_end(abandoned: &Abandoned) -> Timestamp {
+    let before = abandoned.count.saturating_sub(1);
+    let pause = backoff(ABANDONED_BACKOFF, before, MAX_ABANDONED_BACKOFF);
+    saturating_add(abandoned.last.0, pause)
+}
+
+/// Whether the backoff after an abandoned learner is over.
+pub(super) fn is_backoff_over(facts: &Facts<'_>, status: &EtcdClusterStatus) -> bool {
+    status
+        .abandoned
+        .as_ref()
+        .is_none_or(|abandoned| backoff_end(abandoned) <= facts.observed.now)
+}
+
+/// The pending members beyond `spec.replicas`.
+fn surplus_members<'a>(facts: &Facts<'_>, pending: &'a [i64]) -> &'a [i64] {
+    pending.get(facts.missing_voters()..).unwrap_or_default()
+}
+
+/// The operation that the observed state requires: one that was lost with the status, a membership change, or the
+/// bootstrap.
+fn next_operation(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Operation> {
+    let observed = facts.observed;
+    if facts.cluster_id.is_none() {
+        return bootstrap_operation(facts, status);
+    }
+    if observed.member_list.is_none() {
+        let waiting = |member: &ObservedMember| {
+            let action = member.bootstrap_record().map(|record| record.action);
+            action.is_some_and(|action| action != Action::Run)
+        };
+        let mut waiting = observed
+            .members
+            .iter()
+            .filter(|(_, member)| waiting(member));
+        let (number, _) = waiting.next()?;
+        return Some(new_operation(observed, OperationType::Grow, *number, None));
+    }
+
+    let known = || observed.members.keys().copied();
+    if let Some(number) = known().find(|number| facts.is_removed(*number)) {
+        return Some(new_operation(
+            observed,
+            OperationType::Replace,
+            number,
+            None,
+        ));
+    }
+    if let Some(operation) = repair::due_replacement(facts, status) {
+        return Some(operation);
+    }
+
+    let pending = facts.pending_members();
+    if let Some(surplus) = surplus_members(facts, &pending).last() {
+        return Some(new_operation(
+            observed,
+            OperationType::Shrink,
+            *surplus,
+            None,
+        ));
+    }
+    let member = *pending.first()?;
+    let needs_partner = facts.join_batch_size() > 1;
+    let known = pending.get(1).copied().filter(|_| needs_partner);
+    let new = || (needs_partner && is_backoff_over(facts, status)).then_some(status.next_member);
+    let partner = known.or_else(new);
+    Some(new_operation(
+        observed,
+        OperationType::Grow,
+        member,
+        partner,
+    ))
+}
+
+fn bootstrap_operation(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Operation> {
+    let observed = facts.observed;
+    match observed.members.len() {
+        0 if observed.retired.is_empty() => {
+            let number = status.next_member;
+            Some(new_operation(
+                observed,
+                OperationType::Bootstrap,
+                number,
+                None,
+            ))
+        }
+        // The first member, whose cluster ID has not been observed yet.
+        1 => {
+            let (number, member) = observed.members.iter().next()?;
+            let seed = member.bootstrap_record().map(|record| record.action);
+            matches!(seed, Some(Action::Hold | Action::New))
+                .then(|| new_operation(observed, OperationType::Bootstrap, *number, None))
+        }
+        _ => None,
+    }
+}
+
+pub(super) fn new_operation(
+    observed: &Observed,
+    r#type: OperationType,
+    member: i64,
+    partner: Option<i64>,
+) -> Operation {
+    let prefix = r#type.name().to_lowercase();
+    let second = partner.map(|partner| format!("-{partner}"));
+    // Member numbers are never reused, so the ID is unique within the cluster. Only restarts repeat, so their ID
+    // includes the time.
+    let timestamp =
+        (r#type == OperationType::Roll).then(|| format!("-{}", observed.now.as_second()));
+    let suffix = second.or(timestamp);
+    Operation {
+        id: format!("{prefix}-{member}{}", suffix.unwrap_or_default()),
+        r#type,
+        member,
+        member_name: Some(observed.names.member(member)),
+        partner,
+        step: String::new(),
+        spec_hash: observed.spec_hash.clone(),
+        started_at: Time(observed.now),
+        attempt: 1,
+        deadline: Time(saturating_add(observed.now, OVERDUE_AFTER.unsigned_abs())),
+        learner_since: None,
+    }
+}
+
+/// The next step of the operation in progress; `None` when it is done.
+pub(super) fn run_operation(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+    let operation = status.operation.clone()?;
+    // The status write that begins the operation also reserves its member numbers.
+    let highest = operation.members().max().unwrap_or_default();
+    status.next_member = status.next_member.max(highest.saturating_add(1));
+    match operation.r#type {
+        OperationType::Bootstrap => bootstrap(facts, operation.member),
+        OperationType::Grow => join_members(facts, &operation),
+        OperationType::Replace => repair::continue_replacement(facts, &operation),
+        OperationType::Shrink | OperationType::Abandon => remove_member(facts, &operation),
+        OperationType::Defragment => defrag::defragment_member(facts, &operation),
+        OperationType::Roll => roll::restart_member(facts, &operation),
+        OperationType::Recover => None,
+    }
+}

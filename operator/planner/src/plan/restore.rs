@@ -1,0 +1,740 @@
+//! Restores: in place by an EtcdRestore, and of a new cluster by `spec.bootstrap` (`origin.rs`).
+//!
+//! Both fill the PVC of one new member, which becomes the whole cluster; others join it as after any creation.
+//!
+//! ```text
+//! BackingUp -> Restoring -> Stopping -> Starting -> CuttingOver -> (an ordinary member)
+//!     '------------'-----------'-----------'--> Failed -> (the PVC is deleted)
+//! ```
+//!
+//! The first two phases touch nothing of the old cluster, and find every wrong bucket, key, time and size. The write of
+//! CuttingOver decides: before it no client reaches the new member, and after it no old member starts again.
+
+use std::time::Duration;
+
+use contract::{
+    Action,
+    backup::{BaseInfo, Restored},
+};
+use crds::{
+    EtcdClusterStatus, EtcdRestore,
+    backup::Moment,
+    duration,
+    requests::{BackupPhase, EtcdRestoreStatus, RestorePhase},
+    status::{OperationType, condition},
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::ResourceExt;
+
+use crate::{
+    access::restored::is_access_applied,
+    archive::Location,
+    backup::{NO_BACKUP, Request, Step as BackupStep, retry_task},
+    names::Side,
+    observed::{
+        backups::{Progress, START_TIMEOUT, StagedMember},
+        member::ObservedMember,
+    },
+    time::saturating_add,
+};
+
+use super::{
+    Facts, Step, Verdict, create::new_record, deferred, hex, origin::bootstrap_from, quorum,
+    stopped::scale_set, version::refuse_version, wal,
+};
+
+/// The reason on the PVCs of old members whose data are in a safety base.
+pub(super) const RETIRED_BY_RESTORE: &str = "Restore";
+const DEFAULT_MAX_DOWNTIME: Duration = Duration::from_secs(900);
+/// An EtcdRestore that has not begun after this time fails. A forgotten one must not undo the writes of weeks.
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(3600);
+/// After so long without a quorum no safety base is taken.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the cut-over waits for users and roles. After that clients are served, and the cluster is not ready.
+const ACCESS_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Whether a new cluster has yet to get its data from a backup.
+pub(super) fn awaits_bootstrap(facts: &Facts<'_>) -> bool {
+    bootstrap_from(facts).is_some()
+}
+
+/// Whether a restore keeps the cluster from serving.
+pub fn is_restoring(facts: &Facts<'_>) -> bool {
+    let phase = facts
+        .observed
+        .backups
+        .staged
+        .as_ref()
+        .map(|staged| staged.progress.phase);
+    awaits_bootstrap(facts)
+        || matches!(
+            phase,
+            Some(RestorePhase::Stopping | RestorePhase::Starting | RestorePhase::CuttingOver)
+        )
+}
+
+/// The pod that the restore in progress waits for.
+pub(super) fn current_pod(facts: &Facts<'_>) -> Option<String> {
+    let names = &facts.observed.names;
+    let staged = facts.observed.backups.staged.as_ref()?;
+    match staged.progress.phase {
+        RestorePhase::BackingUp => Some(names.backup_pod(&format!("safety{}", staged.member))),
+        RestorePhase::Restoring => Some(names.restore_pod(staged.member)),
+        _ => None,
+    }
+}
+
+/// The phases of a restore that run while the old cluster serves.
+pub(super) fn prepare_restore(facts: &Facts<'_>) -> Option<Verdict> {
+    let restore = Restore::in_progress(facts);
+    if let Some(source) = bootstrap_from(facts).filter(|_| !facts.observed.spec.hibernated) {
+        return refuse_version(facts)
+            .or_else(|| Some(bootstrap(facts, source.attempt, restore.as_ref())));
+    }
+    if facts.observed.backups.unreadable.is_some() {
+        return None;
+    }
+    let next_step = restore.as_ref().and_then(Restore::prepare);
+    let others = facts
+        .observed
+        .backups
+        .restores
+        .iter()
+        .filter(|request| {
+            request.is_open()
+                && restore
+                    .as_ref()
+                    .is_none_or(|restore| restore.request != Some(request))
+        })
+        .filter_map(|request| begin_or_refuse(facts, request, restore.as_ref()));
+    deferred::first_not_deferred(facts, next_step.into_iter().chain(others))
+        .map(Verdict::without_reason)
+}
+
+/// The phases of a restore during which no other rule may decide.
+pub(super) fn switch_to_restored_member(
+    facts: &Facts<'_>,
+    status: &mut EtcdClusterStatus,
+) -> Option<Verdict> {
+    let restore = Restore::in_progress(facts)?;
+    let (step, message) = match restore.progress().phase {
+        RestorePhase::Stopping => restore.stop_old_members(),
+        RestorePhase::Starting => restore.start_new_member(),
+        RestorePhase::CuttingOver => {
+            // These were about the old members.
+            status.abandoned = None;
+            status.reclaimed = None;
+            status.halted = None;
+            if restore.progress().is_bootstrap {
+                let now = Time(facts.observed.now);
+                status.created_from_backup_at.get_or_insert(now);
+            }
+            restore.await_access().unwrap_or_else(|| {
+                let message = "routing clients to the restored member";
+                (restore.cut_over(), message.to_owned())
+            })
+        }
+        RestorePhase::Failed => (
+            delete_member_objects(restore.staged.member, restore.member()?)?,
+            restore.progress().failure.clone(),
+        ),
+        _ => return None,
+    };
+
+    // If the restore fails, the operation is rediscovered, as after a lost status.
+    status.operation = None;
+    let report = restore.report(restore.progress().phase, &message);
+    Some(Verdict::working(
+        deferred::first_not_deferred(facts, report.into_iter()).unwrap_or(step),
+        "Restoring",
+        message,
+    ))
+}
+
+fn bootstrap(facts: &Facts<'_>, attempt: String, restore: Option<&Restore<'_>>) -> Verdict {
+    let observed = facts.observed;
+    let step = match restore {
+        Some(restore) => restore.prepare().unwrap_or(Step::Wait),
+        None => begin(facts, attempt, None),
+    };
+    let task = current_pod(facts).and_then(|pod| observed.backups.tasks.get(&pod));
+    let failed = task.and_then(|task| task.result::<Restored>(observed.now)?.err());
+    let refused = observed
+        .deferred
+        .get(step.name())
+        .filter(|failed| failed.refused.is_some());
+    if let Some(error) = failed.as_ref().or(refused.map(|refused| &refused.message)) {
+        let message = format!(
+            "{error}. Correct what the message names, or choose the archive and the moment in spec.bootstrap.restore; the restore is retried"
+        );
+        return Verdict {
+            step,
+            ..Verdict::stalled("RestoreFailed", message)
+        };
+    }
+    let problem = task
+        .filter(|task| task.ended.is_none())
+        .and_then(|task| task.pod.problem.as_deref());
+    Verdict::working(
+        step,
+        "Restoring",
+        with_detail("restoring the first member from the backup", problem),
+    )
+}
+
+fn with_detail(message: &str, detail: Option<&str>) -> String {
+    detail.map_or_else(
+        || message.to_owned(),
+        |detail| format!("{message}: {detail}"),
+    )
+}
+
+fn begin(facts: &Facts<'_>, id: String, request: Option<&EtcdRestore>) -> Step {
+    let member = facts.observed.status.next_member;
+    let backs_up = request.is_some_and(|request| !request.spec.skip_safety_backup);
+    let progress = Progress {
+        request: id,
+        is_bootstrap: request.is_none(),
+        phase: if backs_up {
+            RestorePhase::BackingUp
+        } else {
+            RestorePhase::Restoring
+        },
+        since: facts.observed.now,
+        peer_url: facts.observed.names.peer_url(member),
+        ..Progress::default()
+    };
+    BackupStep::BeginRestore(member, progress).into()
+}
+
+/// Begins an EtcdRestore, or refuses it. `None` while a finished restore is cleaned up.
+fn begin_or_refuse(
+    facts: &Facts<'_>,
+    request: &EtcdRestore,
+    other: Option<&Restore<'_>>,
+) -> Option<Step> {
+    let observed = facts.observed;
+    let created = request
+        .creation_timestamp()
+        .map_or(observed.now, |time| time.0);
+    let refusal = if !request.is_pending() {
+        "the PVC of the restored member was deleted".to_owned()
+    } else if facts.cluster_id.is_none() || Some(created) <= observed.backups.created {
+        "the cluster did not exist yet: use spec.bootstrap.restore to create a cluster from a backup".to_owned()
+    } else if saturating_add(created, BEGIN_TIMEOUT) < observed.now {
+        "the restore did not begin within an hour: create it again".to_owned()
+    } else if let Some(other) = other {
+        let other = other.request.filter(|other| other.is_open())?;
+        format!("the EtcdRestore {} is in progress", other.name_any())
+    } else if let Some(obstacle) =
+        find_obstacle(facts).or_else(|| requested_moment(facts, request).err())
+    {
+        obstacle
+    } else {
+        return Some(begin(
+            facts,
+            request.uid().unwrap_or_default(),
+            Some(request),
+        ));
+    };
+    Some(BackupStep::ReportRestore(request.with_failure(&refusal)).into())
+}
+
+/// Why a cluster cannot be restored in place now.
+fn find_obstacle(facts: &Facts<'_>) -> Option<String> {
+    let observed = facts.observed;
+    let recovers = observed
+        .status
+        .operation
+        .as_ref()
+        .is_some_and(|operation| operation.r#type == OperationType::Recover);
+    let obstacles = [
+        (observed.spec.backup.is_none(), NO_BACKUP),
+        (
+            observed.spec.hibernated,
+            "the cluster is hibernated: set spec.hibernated to false first",
+        ),
+        (
+            recovers,
+            "a quorum recovery is in progress: wait for it, or remove its annotation",
+        ),
+    ];
+    let found = obstacles.into_iter().find(|(holds, _)| *holds);
+    found
+        .map(|(_, message)| message.to_owned())
+        .or_else(|| observed.backups.missing_secret.clone())
+}
+
+/// The moment that a request names.
+fn requested_moment(facts: &Facts<'_>, request: &EtcdRestore) -> Result<Moment, String> {
+    let Some(name) = &request.spec.backup else {
+        return Ok(request.spec.to.clone().unwrap_or_default());
+    };
+    let mut backups = facts.observed.backups.requests.iter();
+    let backup = backups
+        .find(|backup| backup.name_any() == *name && backup.phase() == BackupPhase::Completed);
+    let status = backup
+        .and_then(|backup| backup.status.clone())
+        .ok_or_else(|| format!("this cluster has no completed EtcdBackup {name}"))?;
+    Ok(Moment {
+        index: status.index,
+        history: status.history,
+        ..Moment::default()
+    })
+}
+
+/// Deletes the StatefulSet of a member, then its record.
+fn delete_member_objects(member: i64, observed_member: &ObservedMember) -> Option<Step> {
+    match &observed_member.set {
+        Some(set) if set.deleting => Some(Step::Wait),
+        Some(set) => Some(Step::DeleteSet {
+            member,
+            set: set.preconditions.clone(),
+        }),
+        None => Some(Step::DeleteRecord {
+            member,
+            record: observed_member.record.as_ref()?.preconditions.clone(),
+        }),
+    }
+}
+
+/// The restore in progress.
+struct Restore<'a> {
+    facts: &'a Facts<'a>,
+    staged: &'a StagedMember,
+    /// `None` for a new cluster, and when the EtcdRestore was deleted.
+    request: Option<&'a EtcdRestore>,
+}
+
+impl<'a> Restore<'a> {
+    fn in_progress(facts: &'a Facts<'a>) -> Option<Self> {
+        let backups = &facts.observed.backups;
+        let staged = backups.staged.as_ref()?;
+        let is_over = staged.progress.phase == RestorePhase::Failed
+            && staged.volume.deleting
+            && !facts.has_objects(staged.member);
+        let request = backups
+            .restores
+            .iter()
+            .find(|request| request.metadata.uid.as_ref() == Some(&staged.progress.request));
+        (!is_over).then_some(Self {
+            facts,
+            staged,
+            request,
+        })
+    }
+
+    fn progress(&self) -> &'a Progress {
+        &self.staged.progress
+    }
+
+    fn member(&self) -> Option<&'a ObservedMember> {
+        self.facts.observed.members.get(&self.staged.member)
+    }
+
+    fn old_members(&self) -> impl Iterator<Item = (i64, &'a ObservedMember)> {
+        let members = self
+            .facts
+            .observed
+            .members
+            .iter()
+            .map(|(number, member)| (*number, member));
+        members.filter(|(number, _)| *number != self.staged.member)
+    }
+
+    fn advance(&self, phase: RestorePhase, change: impl FnOnce(&mut Progress)) -> Step {
+        let mut progress = Progress {
+            phase,
+            since: self.facts.observed.now,
+            ..self.progress().clone()
+        };
+        change(&mut progress);
+        BackupStep::AdvanceRestore(
+            self.staged.member,
+            self.staged.volume.preconditions.clone(),
+            Some(progress),
+        )
+        .into()
+    }
+
+    fn fail_restore(&self, cause: &str) -> Step {
+        self.advance(RestorePhase::Failed, |progress| {
+            progress.failure = format!("{cause}. The cluster keeps its data")
+        })
+    }
+
+    /// Writes the status of the EtcdRestore, unless it is unchanged or final.
+    fn report(&self, phase: RestorePhase, message: &str) -> Option<Step> {
+        let request = self.request.filter(|request| request.is_open())?;
+        let progress = self.progress();
+        let status = Some(EtcdRestoreStatus {
+            phase,
+            message: message.to_owned(),
+            member: Some(self.facts.observed.names.member(self.staged.member)),
+            revision: progress.restored.as_ref().map(|restored| restored.revision),
+            previous_history: progress.saved_in.clone(),
+        });
+        (request.status != status).then(|| {
+            BackupStep::ReportRestore(Box::new(EtcdRestore {
+                status,
+                ..request.clone()
+            }))
+            .into()
+        })
+    }
+
+    /// Fails the restore if it is no longer requested or possible.
+    fn cancel(&self) -> Option<Step> {
+        let facts = self.facts;
+        let progress = self.progress();
+        let volume = &self.staged.volume;
+        let cause = if volume.is_lost_or_deleting() {
+            "a PVC of the restored member was deleted".to_owned()
+        } else if progress.peer_url != facts.observed.names.peer_url(self.staged.member) {
+            "spec.tls.enabled changed during the restore".to_owned()
+        } else if progress.is_bootstrap {
+            let is_wanted = !facts.observed.spec.hibernated
+                && bootstrap_from(facts).is_some_and(|source| source.attempt == progress.request);
+            (!is_wanted).then(|| "the spec has changed".to_owned())?
+        } else if self.request.is_none_or(|request| {
+            !request.is_open() || request.metadata.deletion_timestamp.is_some()
+        }) {
+            "the restore was cancelled".to_owned()
+        } else {
+            find_obstacle(facts)?
+        };
+        Some(self.fail_restore(&cause))
+    }
+
+    /// The next step while the old members run.
+    fn prepare(&self) -> Option<Step> {
+        let StagedMember {
+            member,
+            volume,
+            progress,
+        } = self.staged;
+        match progress.phase {
+            // The status first: without the PVC a pending request would begin again.
+            RestorePhase::Failed => {
+                self.report(progress.phase, &progress.failure)
+                    .or(Some(Step::DeleteVolume {
+                        member: *member,
+                        volume: volume.preconditions.clone(),
+                    }))
+            }
+            // A creation of the PVC that timed out can arrive after the number was given to another member.
+            _ if self.member().is_some() => {
+                Some(self.fail_restore("another member got the same name"))
+            }
+            RestorePhase::BackingUp => self.cancel().or_else(|| self.take_safety_base()),
+            _ => self.cancel().or_else(|| self.fill_volume()),
+        }
+    }
+
+    fn take_safety_base(&self) -> Option<Step> {
+        let observed = self.facts.observed;
+        let available = observed.status.condition(condition::AVAILABLE);
+        let is_down = available.is_some_and(|available| {
+            available.status != "True"
+                && saturating_add(available.last_transition_time.0, QUORUM_TIMEOUT) <= observed.now
+        });
+        let pod = current_pod(self.facts)?;
+        match self.task_result::<BaseInfo>(&pod) {
+            Some(Ok(base)) => Some(self.advance(RestorePhase::Restoring, |progress| {
+                progress.saved_in = Some(base.history)
+            })),
+            _ if is_down => Some(self.advance(RestorePhase::Restoring, |_| {})),
+            Some(Err(error)) => Some(self.fail_restore(&format!(
+                "the safety backup failed: {error}. To restore without one, set skipSafetyBackup"
+            ))),
+            None => {
+                let start = observed
+                    .member_list
+                    .as_ref()
+                    .map(|_| BackupStep::StartBackup(pod.clone()));
+                self.await_task(&pod, start, "taking a base of the current data")
+            }
+        }
+    }
+
+    fn fill_volume(&self) -> Option<Step> {
+        let observed = self.facts.observed;
+        let member = self.staged.member;
+        let pod = current_pod(self.facts)?;
+        match (self.task_result::<Restored>(&pod), self.request) {
+            (Some(Ok(_)), Some(_)) if !self.can_certify() => {
+                let host = observed.names.host(member);
+                Some(self.fail_restore(&format!(
+                    "there is no certificate for {host}: see the condition TLSReady and spec.tls"
+                )))
+            }
+            (Some(Ok(restored)), _) => Some(self.advance(RestorePhase::Stopping, |progress| {
+                progress.restored = Some(restored)
+            })),
+            (Some(Err(error)), Some(_)) => Some(self.fail_restore(&error)),
+            (Some(Err(_)), None) => {
+                let failed = observed.backups.tasks.get(&pod)?;
+                retry_task(failed, &pod, observed.now).map(Step::from)
+            }
+            (None, request) => {
+                let (from, to) = match request.map(|request| requested_moment(self.facts, request))
+                {
+                    Some(Ok(to)) => (
+                        Location::of_backup(&observed.names, observed.spec.backup.as_ref()?),
+                        to,
+                    ),
+                    Some(Err(error)) => return Some(self.fail_restore(&error)),
+                    None => bootstrap_from(self.facts).map(|source| (source.from, source.to))?,
+                };
+
+                let keep_users = request.is_some_and(|request| request.spec.keep_users);
+                let message = format!("pod {pod} restores the data to a new volume");
+                // Only the creation: while the old members run, a restore never makes other rules wait.
+                if self.staged.volume.lacks_wal() {
+                    let step = wal::create_volume(member, &self.staged.volume);
+                    return step.filter(|step| *step != Step::Wait);
+                }
+                self.await_task(
+                    &pod,
+                    Some(BackupStep::StartRestore {
+                        member,
+                        from,
+                        to,
+                        keep_users,
+                    }),
+                    &message,
+                )
+            }
+        }
+    }
+
+    fn task_result<T: serde::de::DeserializeOwned>(&self, pod: &str) -> Option<Result<T, String>> {
+        self.facts
+            .observed
+            .backups
+            .tasks
+            .get(pod)?
+            .result(self.facts.observed.now)
+    }
+
+    /// Starts the pod of this phase, and reports what blocks it.
+    fn await_task(&self, pod: &str, start: Option<BackupStep>, message: &str) -> Option<Step> {
+        let observed = self.facts.observed;
+        let progress = self.progress();
+        if let Some(task) = observed.backups.tasks.get(pod) {
+            return self.report(
+                progress.phase,
+                &with_detail(message, task.pod.problem.as_deref()),
+            );
+        }
+        let failed = start
+            .as_ref()
+            .and_then(|start| observed.deferred.get(start.name()))
+            .map(|failed| &failed.message[..]);
+        match failed {
+            Some(error)
+                if self.request.is_some()
+                    && saturating_add(progress.since, START_TIMEOUT) < observed.now =>
+            {
+                Some(self.fail_restore(error))
+            }
+            _ => self
+                .report(progress.phase, &with_detail(message, failed))
+                .or(start.map(Step::from)),
+        }
+    }
+
+    /// Whether the new member will get its certificates. This is checked while the old members still serve.
+    fn can_certify(&self) -> bool {
+        let observed = self.facts.observed;
+        let member = self.staged.member;
+        let mut external = observed
+            .pki
+            .external
+            .values()
+            .filter_map(|external| external.certificate());
+        !observed.names.tls_mode().has_certificates()
+            || (Side::ALL
+                .iter()
+                .all(|side| observed.pki.can_certify(*side, member))
+                && external.all(|certificate| certificate.is_for(&observed.names.host(member))))
+    }
+
+    /// Takes `step`, unless the restore is cancelled or the cluster has been stopped for too long.
+    fn unless_overdue(&self, step: Step, message: String) -> (Step, String) {
+        let overdue = self.request.and_then(|request| {
+            let limit = request
+                .spec
+                .max_downtime
+                .as_deref()
+                .and_then(duration::parse);
+            let is_overdue =
+                saturating_add(self.progress().since, limit.unwrap_or(DEFAULT_MAX_DOWNTIME))
+                    < self.facts.observed.now;
+            is_overdue.then(|| self.fail_restore(&format!("maxDowntime passed while {message}")))
+        });
+        (self.cancel().or(overdue).unwrap_or(step), message)
+    }
+
+    fn stop_old_members(&self) -> (Step, String) {
+        let facts = self.facts;
+        // A sidecar would keep the volume attached.
+        let pod = facts.observed.names.restore_pod(self.staged.member);
+        let task = facts
+            .observed
+            .backups
+            .tasks
+            .get(&pod)
+            .filter(|task| !task.pod.deleting);
+        let delete =
+            task.map(|task| BackupStep::DeleteTask(pod, task.pod.preconditions.clone()).into());
+        let stop = delete.or_else(|| {
+            self.old_members()
+                .find_map(|(number, member)| scale_set(number, member, true))
+        });
+
+        let alive: Vec<i64> = self
+            .old_members()
+            .filter(|(_, member)| {
+                member.pod.is_some() || member.set.as_ref().is_some_and(|set| !set.idle)
+            })
+            .map(|(number, _)| number)
+            .collect();
+        let are_stuck = alive
+            .iter()
+            .all(|number| facts.stuck_terminating(*number, Duration::ZERO).is_some());
+        let voters = usize::try_from(facts.observed.status.replicas).unwrap_or_default();
+
+        let mut message = "stopping the old members".to_owned();
+        let step = match stop {
+            Some(step) => step,
+            // Pods on unreachable nodes may still run. Fewer than a quorum accept no write.
+            None if are_stuck && alive.len() < quorum(voters) => self
+                .advance(RestorePhase::Starting, |progress| {
+                    progress.since = self.progress().since
+                }),
+            None if are_stuck => {
+                message += &format!(
+                    ": {} may still run and accept writes. Switch their nodes off and taint them as out-of-service",
+                    facts.names_of(alive)
+                );
+                Step::Wait
+            }
+            None => Step::Wait,
+        };
+        self.unless_overdue(step, message)
+    }
+
+    fn start_new_member(&self) -> (Step, String) {
+        let facts = self.facts;
+        let member = self.staged.member;
+        let pod = self.member().and_then(|member| member.pod.as_ref());
+        let message = with_detail(
+            "starting the restored member",
+            pod.and_then(|pod| pod.problem.as_deref()),
+        );
+        let restored = self
+            .progress()
+            .restored
+            .as_ref()
+            .map(|restored| &restored.cluster_id);
+        let serves = facts.is_healthy(member)
+            && pod.is_some_and(|pod| pod.ready)
+            && facts
+                .status_of(member)
+                .map(|response| hex(response.cluster_id))
+                .as_ref()
+                == restored;
+        let step = match pod.and_then(|pod| pod.refused.as_ref()) {
+            Some(refused) if self.request.is_some() => self.fail_restore(&format!(
+                "the restored member does not start: {}",
+                refused.message
+            )),
+            _ if serves => self.advance(RestorePhase::CuttingOver, |_| {}),
+            _ => self.create_member().unwrap_or(Step::Wait),
+        };
+        self.unless_overdue(step, message)
+    }
+
+    /// The record says `run` from the start, so an empty volume never creates an empty cluster.
+    fn create_member(&self) -> Option<Step> {
+        let member = self.staged.member;
+        let observed_member = self.member()?;
+        if observed_member.record.is_none() {
+            let record = new_record(self.facts, member, Action::Run, None);
+            return Some(Step::WriteRecord {
+                member,
+                record,
+                volume_uid: None,
+                replaces: None,
+            });
+        }
+        (observed_member.set.is_none() && self.facts.has_certificates(member))
+            .then_some(Step::CreateSet(member))
+    }
+
+    /// The restored data may have users that were deleted since, and old passwords. The loop for users corrects them as
+    /// soon as the status has the new cluster ID, and clients wait for that.
+    fn await_access(&self) -> Option<(Step, String)> {
+        let observed = self.facts.observed;
+        let is_late = saturating_add(self.progress().since, ACCESS_TIMEOUT) < observed.now;
+        let message = "applying users and roles to the restored data";
+        (!is_late && !is_access_applied(observed, self.facts.cluster_id.as_ref()))
+            .then(|| (Step::Wait, message.to_owned()))
+    }
+
+    fn cut_over(&self) -> Step {
+        let observed = self.facts.observed;
+        let member = self.staged.member;
+        // Only the pod, to end the downtime. The ordinary rules label its template next.
+        let pod = self
+            .member()
+            .and_then(|member| member.pod.as_ref())
+            .filter(|pod| !pod.serving && !pod.deleting);
+        let serve = pod.map(|pod| Step::ServePod {
+            member,
+            pod: pod.preconditions.uid.clone(),
+        });
+
+        // Without a safety base the old volumes may hold writes that are nowhere else: they are never deleted.
+        let by = match self.progress().saved_in {
+            Some(_) => RETIRED_BY_RESTORE,
+            None => OperationType::Recover.name(),
+        };
+        let retire = |(member, observed_member): (i64, &ObservedMember)| {
+            delete_member_objects(member, observed_member).or_else(|| {
+                Some(Step::RetireVolume {
+                    member,
+                    volume: observed_member.volume.as_ref()?.preconditions.clone(),
+                    by,
+                })
+            })
+        };
+
+        // A lost status is rebuilt from the IDs on all PVCs, which must agree.
+        let old = observed
+            .retired
+            .iter()
+            .find(|(_, volume)| volume.cluster_id.is_some());
+        let forget = old.map(|(number, volume)| {
+            BackupStep::ForgetClusterId(*number, volume.preconditions.clone()).into()
+        });
+
+        serve
+            .or_else(|| self.old_members().find_map(retire))
+            .or(forget)
+            .or_else(|| {
+                let warnings = self
+                    .progress()
+                    .warnings()
+                    .map(|warnings| format!(". Warning: {warnings}"))
+                    .unwrap_or_default();
+                let message = format!("the cluster serves the restored data{warnings}");
+                self.report(RestorePhase::Completed, &message)
+            })
+            .unwrap_or_else(|| {
+                BackupStep::AdvanceRestore(member, self.staged.volume.preconditions.clone(), None)
+                    .into()
+            })
+    }
+}

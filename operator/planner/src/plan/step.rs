@@ -1,0 +1,349 @@
+//! The steps that the planner can choose. Each has one effect.
+
+use std::borrow::Cow;
+
+use contract::Record;
+
+use crate::{backup, common::Relabel, etcd::Alarm, metadata::ObjectVersion, pki};
+
+/// One effect, or none.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Step {
+    /// Create the headless Service.
+    CreatePeerService,
+    /// Update the headless Service to its desired state.
+    ApplyPeerService,
+    /// Create the members' NetworkPolicy.
+    CreateNetworkPolicy,
+    /// Update the NetworkPolicy to its desired state.
+    ApplyNetworkPolicy,
+    /// Delete the NetworkPolicy, because the spec disables it.
+    DeleteNetworkPolicy(ObjectVersion),
+    /// Create the client Service.
+    CreateClientService,
+    /// Update the client Service to its desired state.
+    ApplyClientService,
+    /// Create the PodDisruptionBudget with this `minAvailable`.
+    CreateBudget(i32),
+    /// Update the PodDisruptionBudget to this `minAvailable`.
+    ApplyBudget(i32),
+    /// Delete the PodDisruptionBudget: a single member or a hibernated cluster has none.
+    DeleteBudget(ObjectVersion),
+    /// Create a member's bootstrap record with the action `hold`.
+    Hold(i64),
+    /// Create a member's PVC.
+    CreateVolume(i64),
+    /// Create a member's StatefulSet.
+    CreateSet(i64),
+    /// Replace a member's bootstrap record.
+    WriteRecord {
+        /// The member.
+        member: i64,
+        /// The new record.
+        record: Record,
+        /// UID of the PVC that the record is valid for.
+        volume_uid: Option<String>,
+        /// The record that is replaced; `None` when it is gone.
+        replaces: Option<ObjectVersion>,
+    },
+    /// Annotate a pod, so that its kubelet refreshes the mounted bootstrap record at once.
+    Announce {
+        /// The member.
+        member: i64,
+        /// The record's ID.
+        record: String,
+        /// UID of the pod.
+        pod: String,
+    },
+    /// Adopt a PVC of an earlier EtcdCluster with the same name.
+    AdoptVolume {
+        /// The PVC's name.
+        name: String,
+        /// The cluster UID that is stored in the data on the volume.
+        identity: String,
+        /// The PVC.
+        volume: ObjectVersion,
+    },
+    /// Annotate a member's PVC with the cluster ID and the TLS mode of its ports.
+    NoteCluster {
+        /// The member.
+        member: i64,
+        /// The etcd cluster ID.
+        cluster_id: String,
+        /// The PVC.
+        volume: ObjectVersion,
+    },
+    /// Add the label that the client Service selects to a member's pod template.
+    ServeSet {
+        /// The member.
+        member: i64,
+        /// The StatefulSet.
+        set: ObjectVersion,
+    },
+    /// Add a pod to the client Service.
+    ServePod {
+        /// The member.
+        member: i64,
+        /// UID of the pod.
+        pod: String,
+    },
+    /// Remove the label that the client Service selects from a member's pod template.
+    UnserveSet {
+        /// The member.
+        member: i64,
+        /// The StatefulSet.
+        set: ObjectVersion,
+    },
+    /// Remove a pod from the client Service.
+    UnservePod {
+        /// The member.
+        member: i64,
+        /// UID of the pod.
+        pod: String,
+    },
+    /// Add a member to etcd as a learner.
+    AddLearner(i64),
+    /// Promote a learner to a voter.
+    Promote {
+        /// The member.
+        member: i64,
+        /// Its etcd member ID.
+        id: u64,
+    },
+    /// Update a member's peer URL in etcd's member list.
+    MoveMember {
+        /// The member.
+        member: i64,
+        /// Its etcd member ID.
+        id: u64,
+    },
+    /// Transfer leadership to another member.
+    MoveLeader {
+        /// The leader.
+        member: i64,
+        /// Its address.
+        leader: String,
+        /// The etcd member ID of the transferee.
+        to: u64,
+    },
+    /// Compact the history before this revision.
+    Compact(i64),
+    /// Defragment a member, and record that on its PVC.
+    Defragment {
+        /// The member.
+        member: i64,
+        /// Its address.
+        address: String,
+        /// UID of the PVC.
+        volume: String,
+    },
+    /// Disarm an alarm.
+    Disarm(Alarm),
+    /// Enable a downgrade to this etcd version, or cancel the downgrade (`None`).
+    Downgrade(Option<String>),
+    /// Remove a member from etcd's member list. This cannot be undone.
+    RemoveMember {
+        /// The member.
+        member: i64,
+        /// Its etcd member ID.
+        id: u64,
+    },
+    /// Delete the StatefulSet of a removed member, and with it the pod.
+    DeleteSet {
+        /// The member.
+        member: i64,
+        /// The StatefulSet.
+        set: ObjectVersion,
+    },
+    /// Mark the PVC of a removed member as retired.
+    RetireVolume {
+        /// The member.
+        member: i64,
+        /// The PVC.
+        volume: ObjectVersion,
+        /// Why it is retired, usually the operation's type. This determines how long it is kept.
+        by: &'static str,
+    },
+    /// Delete the bootstrap record of a removed member.
+    DeleteRecord {
+        /// The member.
+        member: i64,
+        /// The record.
+        record: ObjectVersion,
+    },
+    /// Delete a PVC and its data. The PVC is retired, still Pending, or that of a failed restore.
+    DeleteVolume {
+        /// The member.
+        member: i64,
+        /// The PVC.
+        volume: ObjectVersion,
+    },
+    /// Update a member's StatefulSet, so that its next pod has the current spec.
+    ReplaceSet {
+        /// The member.
+        member: i64,
+        /// The StatefulSet.
+        set: ObjectVersion,
+    },
+    /// Evict a serving pod, if the PodDisruptionBudget allows it. Its StatefulSet creates the next one.
+    EvictPod {
+        /// The member.
+        member: i64,
+        /// The pod.
+        pod: ObjectVersion,
+    },
+    /// Delete a pod that does not serve. The PodDisruptionBudget would block an eviction without protecting anything.
+    DeletePod {
+        /// The member.
+        member: i64,
+        /// The pod.
+        pod: ObjectVersion,
+    },
+    /// Scale a member's StatefulSet to zero or back to one.
+    ScaleSet {
+        /// The member.
+        member: i64,
+        /// The StatefulSet.
+        set: ObjectVersion,
+        /// Whether to scale to zero.
+        stopped: bool,
+    },
+    /// Expand a PVC.
+    GrowVolume {
+        /// The member.
+        member: i64,
+        /// The PVC.
+        volume: ObjectVersion,
+    },
+    /// Add or remove the owner reference of a PVC.
+    OwnVolume {
+        /// The member.
+        member: i64,
+        /// Whether the PVC is deleted with the cluster.
+        owned: bool,
+        /// The PVC.
+        volume: ObjectVersion,
+    },
+    /// A step for the WAL PVC of this member.
+    Wal(i64, WalStep),
+    /// A step for certificates.
+    Certificates(pki::step::Step),
+    /// Correct the common labels and annotations of an object.
+    Relabel(Box<Relabel>),
+    /// A step for backups or restores.
+    Backup(Box<backup::Step>),
+    /// Do nothing: something is in progress.
+    Wait,
+    /// Do nothing: the cluster is in the desired state, or a user has to act.
+    Rest,
+}
+
+/// A step for a member's WAL PVC.
+#[derive(Clone, Debug, PartialEq)]
+pub enum WalStep {
+    /// Create it, owned by the data PVC with this UID.
+    Create(String),
+    /// Give it the cluster's labels, and the data PVC with this UID as its owner.
+    Adopt(String, ObjectVersion),
+    /// Expand it.
+    Grow(ObjectVersion),
+    /// Delete it while it is Pending.
+    Delete(ObjectVersion),
+}
+
+impl From<backup::Step> for Step {
+    fn from(step: backup::Step) -> Self {
+        Self::Backup(Box::new(step))
+    }
+}
+
+impl Step {
+    /// Whether the step is deferred when it fails, so that other steps continue. At most its own member depends on it.
+    pub fn can_wait(&self) -> bool {
+        matches!(
+            self,
+            Self::ApplyPeerService
+                | Self::CreateBudget(_)
+                | Self::ApplyBudget(_)
+                | Self::CreateNetworkPolicy
+                | Self::ApplyNetworkPolicy
+                | Self::DeleteNetworkPolicy(_)
+                | Self::CreateClientService
+                | Self::ApplyClientService
+                | Self::GrowVolume { .. }
+                | Self::OwnVolume { .. }
+                | Self::Wal(_, WalStep::Adopt(..) | WalStep::Grow(_))
+                | Self::DeleteVolume { .. }
+                | Self::CreateSet(_)
+                | Self::ReplaceSet { .. }
+                | Self::MoveLeader { .. }
+                | Self::Downgrade(_)
+                | Self::Certificates(_)
+                | Self::Relabel(_)
+                | Self::Backup(_)
+        )
+    }
+
+    /// The key under which the step is deferred when it fails; see [`pki::step::Step::key`].
+    pub fn key(&self) -> Cow<'static, str> {
+        match self {
+            Self::Certificates(step) => step.key(),
+            _ => self.name().into(),
+        }
+    }
+
+    /// The step's name, for logs, metrics and `status.operation`.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::CreatePeerService => "CreatePeerService",
+            Self::ApplyPeerService => "ApplyPeerService",
+            Self::CreateNetworkPolicy => "CreateNetworkPolicy",
+            Self::ApplyNetworkPolicy => "ApplyNetworkPolicy",
+            Self::DeleteNetworkPolicy(_) => "DeleteNetworkPolicy",
+            Self::CreateClientService => "CreateClientService",
+            Self::ApplyClientService => "ApplyClientService",
+            Self::CreateBudget(_) => "CreateBudget",
+            Self::ApplyBudget(_) => "ApplyBudget",
+            Self::DeleteBudget(_) => "DeleteBudget",
+            Self::Hold(_) => "Hold",
+            Self::CreateVolume(_) => "CreateVolume",
+            Self::CreateSet(_) => "CreateSet",
+            Self::WriteRecord { .. } => "WriteRecord",
+            Self::Announce { .. } => "Announce",
+            Self::AdoptVolume { .. } => "AdoptVolume",
+            Self::NoteCluster { .. } => "NoteCluster",
+            Self::ServeSet { .. } => "ServeSet",
+            Self::ServePod { .. } => "ServePod",
+            Self::AddLearner(_) => "AddLearner",
+            Self::Promote { .. } => "Promote",
+            Self::MoveMember { .. } => "MoveMember",
+            Self::UnserveSet { .. } => "UnserveSet",
+            Self::UnservePod { .. } => "UnservePod",
+            Self::MoveLeader { .. } => "MoveLeader",
+            Self::Compact(_) => "Compact",
+            Self::Defragment { .. } => "Defragment",
+            Self::Disarm(_) => "Disarm",
+            Self::Downgrade(_) => "Downgrade",
+            Self::RemoveMember { .. } => "RemoveMember",
+            Self::DeleteSet { .. } => "DeleteSet",
+            Self::RetireVolume { .. } => "RetireVolume",
+            Self::DeleteRecord { .. } => "DeleteRecord",
+            Self::DeleteVolume { .. } => "DeleteVolume",
+            Self::ReplaceSet { .. } => "ReplaceSet",
+            Self::EvictPod { .. } => "EvictPod",
+            Self::DeletePod { .. } => "DeletePod",
+            Self::ScaleSet { .. } => "ScaleSet",
+            Self::GrowVolume { .. } => "GrowVolume",
+            Self::OwnVolume { .. } => "OwnVolume",
+            Self::Wal(_, WalStep::Create(_)) => "CreateWalVolume",
+            Self::Wal(_, WalStep::Adopt(..)) => "AdoptWalVolume",
+            Self::Wal(_, WalStep::Grow(_)) => "GrowWalVolume",
+            Self::Wal(_, WalStep::Delete(_)) => "DeleteWalVolume",
+            Self::Certificates(step) => step.name(),
+            Self::Relabel(_) => "Relabel",
+            Self::Backup(step) => step.name(),
+            Self::Wait => "Wait",
+            Self::Rest => "Rest",
+        }
+    }
+}

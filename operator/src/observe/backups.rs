@@ -1,0 +1,268 @@
+//! Observes a cluster's backups. A cluster without backups costs no request here.
+
+use std::{fmt::Debug, time::Duration};
+
+use contract::backup::Report;
+use crds::{backup::Backup, requests::RestorePhase};
+use k8s_openapi::api::{
+    apps::v1::Deployment,
+    core::v1::{PersistentVolumeClaim, Pod, Secret},
+};
+use kube::{Api, Client, Resource, ResourceExt, api::ListParams, core::NamespaceResourceScope};
+use planner::{
+    common::Kind,
+    desired::{Desired, hash},
+    metadata::{ObjectVersion, annotation, is_labelled},
+    names::{
+        ARCHIVER_COMPONENT, BACKUP_OF, COMPONENT, DESIRED_HASH, Names, RESTORE, TASK_COMPONENT,
+        TEMPLATE_HASH,
+    },
+    observed::{
+        Observed,
+        backups::{Backups, Progress, StagedMember, Task},
+        member::{Volume, parse_pvc},
+        pod::{parse_pod, parse_task_result},
+    },
+};
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use crate::{Error, etcd::Etcd};
+
+use super::{list, read, with_timeout};
+
+/// Timeout of the request for the archiver's report.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Records a PVC that a restore fills. Returns whether to hide it: the other rules do not see it until its member is
+/// due to start.
+pub(crate) fn record_staged(
+    observed: &mut Observed,
+    claim: &PersistentVolumeClaim,
+    volume: &Volume,
+) -> bool {
+    let progress: Option<Progress> = annotation(&claim.metadata, RESTORE)
+        .filter(|_| is_labelled(&claim.metadata, &observed.names))
+        .and_then(|json| serde_json::from_str(&json).ok());
+    let Some((member, progress)) = observed
+        .names
+        .member_number(&claim.name_any())
+        .zip(progress)
+    else {
+        return false;
+    };
+    let is_hidden = !matches!(
+        progress.phase,
+        RestorePhase::Starting | RestorePhase::CuttingOver
+    );
+    // The PVC of a failed restore may stay terminating for a long time on a failed node.
+    if observed
+        .backups
+        .staged
+        .as_ref()
+        .is_none_or(|other| other.member < member)
+    {
+        observed.backups.staged = Some(StagedMember {
+            member,
+            volume: volume.clone(),
+            progress,
+        });
+    }
+    is_hidden
+}
+
+/// Records the backup pods among `pods`, and reads the other backup objects.
+pub(crate) async fn read_backups(
+    client: &Client,
+    desired: &Desired<'_>,
+    pods: &[Pod],
+    observed: &mut Observed,
+) -> Result<(), Error> {
+    let names = desired.names;
+
+    let backups = &mut observed.backups;
+    backups.tasks = pods_of(pods, names, TASK_COMPONENT)
+        .map(|pod| {
+            (
+                pod.name_any(),
+                Task {
+                    pod: parse_pod(pod),
+                    ended: parse_task_result(pod),
+                },
+            )
+        })
+        .collect();
+
+    let is_restoring = backups
+        .staged
+        .as_ref()
+        .is_some_and(|staged| !staged.progress.is_bootstrap);
+    let had_backups = observed.status.backup.is_some()
+        || pods_of(pods, names, ARCHIVER_COMPONENT).next().is_some();
+    if desired.spec.backup.is_none() && !had_backups && !is_restoring {
+        return Ok(());
+    }
+
+    let listed = tokio::try_join!(
+        list::<Deployment>(client, names, "Deployments"),
+        list_requests(client, names),
+        list_requests(client, names)
+    );
+    let deployments;
+    (deployments, backups.requests, backups.restores) = match listed {
+        // Members are still repaired when a CRD or a permission for backups is missing.
+        Err(error) if matches!(error.status_code(), Some(403 | 404)) => {
+            backups.unreadable = Some(error.to_string());
+            return Ok(());
+        }
+        listed => listed?,
+    };
+
+    let mut desired_archiver = Deployment::default();
+    let mut archive = None;
+    if let Some(backup) = &desired.spec.backup {
+        (backups.secrets, backups.missing_secret) = read_secrets(client, names, backup).await?;
+        desired_archiver =
+            desired.archiver_deployment(backup, &backups.secrets, desired.spec.hibernated)?;
+        if backup
+            .volume
+            .as_ref()
+            .is_some_and(|volume| volume.size.is_some())
+        {
+            let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &names.namespace);
+            let claim = read(
+                "read the PVC of the archive",
+                api.get_opt(&names.archiver()),
+            )
+            .await?
+            .filter(|claim| claim.labels().get(BACKUP_OF) == Some(&names.cluster));
+            backups.volume = claim.as_ref().map(|claim| parse_pvc(claim, &names.uid));
+            archive = claim;
+        }
+    }
+
+    record_archiver(names, &deployments, pods, desired_archiver, backups);
+    if let Some(archive) = archive {
+        observed.check_common_metadata(Kind::PersistentVolumeClaim, &archive.metadata);
+    }
+    Ok(())
+}
+
+/// Records the archiver's Deployment, and its pod with the desired template.
+fn record_archiver(
+    names: &Names,
+    deployments: &[Deployment],
+    pods: &[Pod],
+    desired_archiver: Deployment,
+    backups: &mut Backups,
+) {
+    // Not compared field by field, because admission webhooks rewrite images and add sidecars.
+    let hash_and_replicas = |deployment: &Deployment| {
+        (
+            annotation(&deployment.metadata, DESIRED_HASH),
+            deployment.spec.as_ref().and_then(|spec| spec.replicas),
+        )
+    };
+    let deployment = deployments.iter().find(|deployment| {
+        deployment.name_any() == names.archiver() && is_labelled(&deployment.metadata, names)
+    });
+    backups.archiver = deployment.map(|deployment| {
+        (
+            ObjectVersion::of(&deployment.metadata),
+            hash_and_replicas(deployment) == hash_and_replicas(&desired_archiver),
+        )
+    });
+
+    let template = desired_archiver
+        .spec
+        .and_then(|spec| annotation(&spec.template.metadata?, TEMPLATE_HASH));
+    let current = pods_of(pods, names, ARCHIVER_COMPONENT)
+        .map(parse_pod)
+        .filter(|pod| !pod.deleting && Some(&pod.template.full_hash) == template.as_ref());
+    backups.archiver_pod = current.max_by_key(|pod| (pod.ready, pod.created));
+}
+
+/// The cluster's pods of one component.
+fn pods_of<'a>(
+    pods: &'a [Pod],
+    names: &'a Names,
+    component: &'a str,
+) -> impl Iterator<Item = &'a Pod> {
+    pods.iter().filter(move |pod| {
+        is_labelled(&pod.metadata, names)
+            && pod
+                .labels()
+                .get(COMPONENT)
+                .is_some_and(|label| label == component)
+    })
+}
+
+/// Lists the EtcdBackups or EtcdRestores of a cluster, oldest first.
+async fn list_requests<K>(client: &Client, names: &Names) -> Result<Vec<K>, Error>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+        + Clone
+        + DeserializeOwned
+        + Debug,
+{
+    let api: Api<K> = Api::namespaced(client.clone(), &names.namespace);
+    let selector = ListParams::default().fields(&format!("spec.cluster={}", names.cluster));
+    let mut items = read(&format!("list {}s", K::kind(&())), api.list(&selector))
+        .await?
+        .items;
+    items.sort_by_key(|item| item.creation_timestamp());
+    Ok(items)
+}
+
+/// Returns a hash of the Secrets that the spec names, and a message if a Secret or an entry is missing.
+async fn read_secrets(
+    client: &Client,
+    names: &Names,
+    backup: &Backup,
+) -> Result<(String, Option<String>), Error> {
+    let api: Api<Secret> = Api::namespaced(client.clone(), &names.namespace);
+    let bucket = backup.s3.clone().unwrap_or_default();
+    // The UID salts the hash, which is public.
+    let mut contents = vec![json!(names.uid)];
+    let mut missing = None;
+    let mut references = vec![
+        (backup.encryption_key_secret_ref.as_ref(), &["key"][..]),
+        (
+            bucket.credentials_secret_ref.as_ref(),
+            &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
+        ),
+        (bucket.ca_secret_ref.as_ref(), &["ca.crt"]),
+    ];
+    for former in &backup.former_encryption_key_secret_refs {
+        references.push((Some(former), &["key"]));
+    }
+
+    for (secret, keys) in references {
+        let Some(secret) = secret else { continue };
+        let found = read("read a Secret of spec.backup", api.get_opt(&secret.name)).await?;
+        let data = found.and_then(|found| found.data).unwrap_or_default();
+        if let Some(key) = keys.iter().find(|key| !data.contains_key(**key)) {
+            missing = Some(format!(
+                "create the Secret {} with the entry {key}: spec.backup names it",
+                secret.name
+            ));
+        }
+        contents.push(json!(data));
+    }
+    Ok((hash(&json!(contents)), missing))
+}
+
+/// Fetches the archiver's report, if its pod is ready and responds.
+pub(crate) async fn fetch_archiver_report<E: Etcd>(
+    etcd: &E,
+    observed: &Observed,
+) -> Option<Report> {
+    let pod = observed
+        .backups
+        .archiver_pod
+        .as_ref()
+        .filter(|pod| pod.ready)?;
+    with_timeout(etcd.backup_report(pod.ip.as_ref()?, CALL_TIMEOUT))
+        .await
+        .ok()
+}

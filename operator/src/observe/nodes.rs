@@ -1,0 +1,97 @@
+//! The nodes that members run on.
+
+use k8s_openapi::api::core::v1::{Node, NodeCondition};
+use kube::{Api, Client, ResourceExt};
+use planner::observed::{Observed, ObservedNode};
+
+use crate::Error;
+
+use super::read;
+
+/// Label of a node with its zone.
+const ZONE: &str = "topology.kubernetes.io/zone";
+
+/// Reads the relevant nodes. The leader's node may be about to be drained. Whether a member that is not ready can
+/// return depends on its node. All members' nodes are read when a leadership transferee or a scale-in candidate must be
+/// chosen.
+pub(super) async fn read_relevant_nodes(
+    client: &Client,
+    observed: &mut Observed,
+) -> Result<(), Error> {
+    if !observed.settings.watches_all_namespaces {
+        return Ok(());
+    }
+    let mut all_nodes = Vec::new();
+    let mut needed_nodes = Vec::new();
+    for (number, observed_member) in &observed.members {
+        let name = observed.names.member(*number);
+        let pod = observed_member.pod.as_ref();
+        let reported = observed
+            .status
+            .members
+            .iter()
+            .find(|member| member.name == name);
+        let current_node = pod.and_then(|pod| pod.node.clone());
+        let Some(node) = current_node.or_else(|| reported?.node.clone()) else {
+            continue;
+        };
+        let ready = pod.is_some_and(|pod| pod.ready && !pod.deleting);
+        if !ready || observed.status.leader.as_ref() == Some(&name) {
+            needed_nodes.push(node.clone());
+        }
+        all_nodes.push(node);
+    }
+
+    read_nodes(client, needed_nodes, observed).await?;
+    let sets = observed
+        .members
+        .values()
+        .filter(|member| member.set.is_some());
+    let has_too_many = sets.count() > usize::try_from(observed.spec.replicas).unwrap_or_default();
+    if has_too_many || observed.nodes.values().any(|node| node.cordoned) {
+        read_nodes(client, all_nodes, observed).await?;
+    }
+    Ok(())
+}
+
+async fn read_nodes(
+    client: &Client,
+    names: Vec<String>,
+    observed: &mut Observed,
+) -> Result<(), Error> {
+    for name in names {
+        if observed.nodes.contains_key(&name) {
+            continue;
+        }
+        let api: Api<Node> = Api::all(client.clone());
+        let found = read("read the Node", api.get_opt(&name)).await?;
+        let observed_node = match found {
+            Some(node) => ObservedNode {
+                gone: false,
+                ready: ready_condition(&node).is_some_and(|condition| condition.status == "True"),
+                since: ready_condition(&node)
+                    .and_then(|condition| condition.last_transition_time.as_ref())
+                    .map(|time| time.0),
+                cordoned: node
+                    .spec
+                    .as_ref()
+                    .is_some_and(|spec| spec.unschedulable == Some(true)),
+                zone: node.labels().get(ZONE).cloned(),
+            },
+            None => ObservedNode {
+                gone: true,
+                ..ObservedNode::default()
+            },
+        };
+        observed.nodes.insert(name, observed_node);
+    }
+    Ok(())
+}
+
+/// The node's condition `Ready`.
+fn ready_condition(node: &Node) -> Option<&NodeCondition> {
+    let conditions = node.status.as_ref()?.conditions.as_ref()?;
+    conditions
+        .iter()
+        .find(|condition| condition.type_ == "Ready")
+}
