@@ -293,6 +293,17 @@ impl Memory {
         fs::write(format!("/proc/{}/clear_refs", self.pid), "5").unwrap();
     }
 
+    /// Waits until it has at most `bytes`, but not for long: a server returns its freed pages a few seconds after a burst
+    /// of work. Then makes [`Memory::peak`] begin again, so that the next step is measured alone.
+    pub async fn settle(&self, bytes: usize) {
+        const MAX_WAIT: Duration = Duration::from_secs(20);
+        let began = Instant::now();
+        while self.now() > bytes && began.elapsed() < MAX_WAIT {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        self.reset_peak();
+    }
+
     /// The most that it had.
     pub fn peak(&self) -> usize {
         self.read("VmHWM:").unwrap()

@@ -362,16 +362,17 @@ impl Server {
 
     /// Waits until it serves clients.
     pub fn wait_ready(&mut self) {
+        self.wait_ready_within(START_TIMEOUT);
+    }
+
+    /// The same for a member that has much to do first.
+    pub fn wait_ready_within(&mut self, limit: Duration) {
         let began = Instant::now();
         while !self.is_ready() {
             if let Some(status) = self.ended() {
                 panic!("{:?} ended with {status}:\n{}", self.kind, self.log());
             }
-            assert!(
-                began.elapsed() < START_TIMEOUT,
-                "not ready:\n{}",
-                self.log()
-            );
+            assert!(began.elapsed() < limit, "not ready:\n{}", self.log());
             std::thread::sleep(Duration::from_millis(10));
         }
     }

@@ -143,6 +143,13 @@ impl Image {
         image
     }
 
+    /// The same image under another tag.
+    #[must_use]
+    pub fn with_tag(mut self, tag: &str) -> Self {
+        tag.clone_into(&mut self.tag);
+        self
+    }
+
     /// Its name and tag.
     pub fn reference(&self) -> String {
         format!("{}:{}", self.name, self.tag)

@@ -10,7 +10,7 @@ use e2e::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_of_the_version_before_is_upgraded_under_load() {
+async fn released_cluster_is_upgraded_under_load() {
     for release in previous::tried() {
         match release.program("cairn") {
             Some(_) => upgrade(release).await,

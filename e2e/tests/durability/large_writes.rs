@@ -26,7 +26,7 @@ fn with_failpoints(folder: &std::path::Path) -> Server {
 
 /// A failpoint stands for the large delete. It takes twice as long as the lease lives.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_is_renewed_and_keys_are_read_while_one_entry_is_applied() {
+async fn slow_apply_blocks_no_renewal_or_read() {
     const LEASE: i64 = 7;
     let folder = tempfile::tempdir().unwrap();
     let mut server = with_failpoints(folder.path());
@@ -126,7 +126,7 @@ async fn hashes_of_compactions_do_not_pile_up() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes 600,000 keys: make full SHARD=memory"]
-async fn a_short_lease_outlives_the_delete_of_very_many_keys() {
+async fn short_lease_outlives_large_delete() {
     const KEYS: usize = 600_000;
     const KEYS_PER_TXN: usize = 100;
     /// As `docs/server/limits.md` states it.

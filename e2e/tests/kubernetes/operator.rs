@@ -69,15 +69,30 @@ impl Story {
         let bin = programs();
         let programs = ["cairn", "cairn-operator"].map(|program| bin.join(program));
         let [server, operator] = &programs;
-        self.install_from(OPERATOR_CHART, [server, operator], flags, pod);
+        self.install_from(
+            OPERATOR_CHART,
+            env!("CARGO_PKG_VERSION"),
+            [server, operator],
+            flags,
+            pod,
+        );
     }
 
-    /// The same with another chart, and other server and operator programs.
-    fn install_from(&self, chart: &str, programs: [&Path; 2], flags: &[&str], pod: &str) {
+    /// The same with another chart, and the server and operator programs of its version.
+    fn install_from(
+        &self,
+        chart: &str,
+        version: &str,
+        programs: [&Path; 2],
+        flags: &[&str],
+        pod: &str,
+    ) {
         let k8s = &self.k8s;
         let [server, operator] = programs;
-        k8s.load_image(&k8s::cairn(server).unwrap()).unwrap();
-        k8s.load_image(&k8s::operator(operator).unwrap()).unwrap();
+        k8s.load_image(&k8s::cairn(server).unwrap().with_tag(version))
+            .unwrap();
+        k8s.load_image(&k8s::operator(operator).unwrap().with_tag(version))
+            .unwrap();
         let tools = k8s
             .load_image(&k8s::tools(&tool("etcdctl")).unwrap())
             .unwrap();

@@ -60,20 +60,20 @@ const LONG_WATCHES: usize = 600;
 const LONG_NAME: usize = 200 << 10;
 const TOO_MANY: &str = "etcdserver: too many requests";
 /// Time for the server to prepare responses that are never read.
-const FILLING: Duration = Duration::from_secs(2);
-const PARTING: Duration = Duration::from_secs(1);
+const FILL_TIME: Duration = Duration::from_secs(2);
+const DISCONNECT_DELAY: Duration = Duration::from_secs(1);
 
 const MIB: usize = 1 << 20;
 /// The memory budget for clients, and its shares: whole lists, other responses, requests, events.
 const MEMORY: &str = "--cairn-client-memory-bytes=536870912";
-const LONG_ANSWERS: usize = 128 * MIB;
-const ANSWERS: usize = 128 * MIB;
-const SMALL_ANSWERS: usize = 128 * MIB;
-const REQUESTS: usize = 192 * MIB;
-const EVENTS: usize = 64 * MIB;
+const LIST_BUDGET: usize = 128 * MIB;
+const RESPONSE_BUDGET: usize = 128 * MIB;
+const SMALL_RESPONSE_BUDGET: usize = 128 * MIB;
+const REQUEST_BUDGET: usize = 192 * MIB;
+const EVENT_BUDGET: usize = 64 * MIB;
 /// Additional memory that the process may use: caches, memtables, and freed pages that the allocator retains. This
 /// varies by about 150 MiB between runs. Without bounds the process would use gigabytes.
-const BESIDE: usize = 192 * MIB;
+const OVERHEAD: usize = 192 * MIB;
 /// What a server may keep after a burst: a full block cache, and a little more.
 const AFTER_BURST: usize = 80 * MIB;
 /// The memory of an idle connection.
@@ -137,36 +137,41 @@ impl Bystander {
 struct World {
     server: Server,
     memory: Memory,
+    /// Its memory after the keys were written.
+    idle_bytes: usize,
     bystander: Bystander,
     /// The scenarios that exceeded their memory bound.
-    beyond: Vec<&'static str>,
+    exceeded: Vec<&'static str>,
 }
 
 impl World {
     /// Runs a hostile scenario. The server's memory may grow by at most `bytes`, and other clients must be served.
-    async fn bear(&mut self, what: &'static str, bytes: usize, worst: impl AsyncFnOnce(&str)) {
+    async fn check(&mut self, name: &'static str, bytes: usize, scenario: impl AsyncFnOnce(&str)) {
         // Let the server notice that the previous clients are gone.
-        tokio::time::sleep(PARTING).await;
-        self.memory.reset_peak();
-        let (before, began) = (self.memory.now(), Instant::now());
+        tokio::time::sleep(DISCONNECT_DELAY).await;
+        // Otherwise this scenario would reuse the pages that the last one has freed, and seem to take none.
+        self.memory.settle(self.idle_bytes + AFTER_BURST).await;
+
+        let before = self.memory.now();
+        let began = Instant::now();
         let served = self.bystander.served().await;
-        worst(self.server.url()).await;
+        scenario(self.server.url()).await;
         let served = self.bystander.served().await - served;
-        let took = self.memory.peak().saturating_sub(before);
+        let growth = self.memory.peak().saturating_sub(before);
         println!(
-            "{what}: {} MiB more than {} MiB, {} allowed; {served} calls of others, {:.1?}",
-            took / MIB,
+            "{name}: {} MiB more than {} MiB, {} allowed; {served} calls of others, {:.1?}",
+            growth / MIB,
             before / MIB,
             bytes / MIB,
             began.elapsed()
         );
-        if took > bytes {
-            self.beyond.push(what);
+        if growth > bytes {
+            self.exceeded.push(name);
         }
     }
 }
 
-fn everything() -> RangeRequest {
+fn all_keys() -> RangeRequest {
     RangeRequest {
         key: "k".into(),
         range_end: "l".into(),
@@ -177,7 +182,7 @@ fn everything() -> RangeRequest {
 fn page() -> RangeRequest {
     RangeRequest {
         limit: PAGE,
-        ..everything()
+        ..all_keys()
     }
 }
 
@@ -224,7 +229,7 @@ async fn take(raw: &mut Raw, rest: Duration) -> usize {
 async fn ten_lists(url: &str) {
     let lists = (0..10).map(|_| async {
         let mut raw = Raw::open(url).await;
-        raw.call(1, RANGE, &everything()).await;
+        raw.call(1, RANGE, &all_keys()).await;
         take(&mut raw, Duration::from_millis(5)).await
     });
     let lengths = join_all(lists).await;
@@ -234,28 +239,30 @@ async fn ten_lists(url: &str) {
 
 /// Clients list all keys and read nothing. Another client still gets its response.
 async fn unread_lists(url: &str) {
-    let mut dead = Vec::new();
+    let mut stalled = Vec::new();
     for _ in 0..4 {
         let mut raw = Raw::connect(url, 0).await;
-        raw.call(1, RANGE, &everything()).await;
-        dead.push(raw);
+        raw.call(1, RANGE, &all_keys()).await;
+        stalled.push(raw);
     }
-    tokio::time::sleep(FILLING).await;
+    tokio::time::sleep(FILL_TIME).await;
     let mut raw = Raw::open(url).await;
     raw.call(1, RANGE, &page()).await;
     assert!(take(&mut raw, Duration::ZERO).await > PAGE as usize * VALUE);
-    raw.call(3, RANGE, &everything()).await;
+    raw.call(3, RANGE, &all_keys()).await;
     assert!(take(&mut raw, Duration::ZERO).await > KEYS * VALUE);
 }
 
 /// The same with very many pages on one connection, and with range streams of all keys.
 async fn unread_pages(url: &str) {
-    let mut dead = Raw::connect(url, 0).await;
+    let mut stalled = Raw::connect(url, 0).await;
     for stream in 0..1000 {
-        dead.call(4 * stream + 1, RANGE, &page()).await;
-        dead.call(4 * stream + 3, RANGE_STREAM, &everything()).await;
+        stalled.call(4 * stream + 1, RANGE, &page()).await;
+        stalled
+            .call(4 * stream + 3, RANGE_STREAM, &all_keys())
+            .await;
     }
-    tokio::time::sleep(FILLING).await;
+    tokio::time::sleep(FILL_TIME).await;
     let mut raw = Raw::open(url).await;
     raw.call(1, RANGE, &page()).await;
     assert!(take(&mut raw, Duration::ZERO).await > PAGE as usize * VALUE);
@@ -265,9 +272,9 @@ async fn unread_pages(url: &str) {
 async fn unread_small_responses(url: &str) {
     let request = framed(&RangeRequest {
         limit: 20,
-        ..everything()
+        ..all_keys()
     });
-    let mut dead = Vec::new();
+    let mut stalled = Vec::new();
     for _ in 0..60 {
         let mut raw = Raw::connect(url, 0).await;
         let calls = (0..1000).flat_map(|stream| {
@@ -280,16 +287,16 @@ async fn unread_small_responses(url: &str) {
         });
         // An error means that the connection was closed.
         let _ = raw.send(&calls.collect::<Vec<u8>>()).await;
-        dead.push(raw);
+        stalled.push(raw);
         // The responses must pile up, and not the calls: no limit covers small calls that still run.
-        tokio::time::sleep(FILLING / 8).await;
+        tokio::time::sleep(FILL_TIME / 8).await;
     }
-    tokio::time::sleep(FILLING).await;
+    tokio::time::sleep(FILL_TIME).await;
 }
 
 /// Transactions that write and also read all keys.
 async fn long_answers_to_writes(url: &str) {
-    let ask = Request::RequestRange(everything());
+    let ask = Request::RequestRange(all_keys());
     let ops = [ask, Request::RequestPut(put("asked".into(), 10))];
     let txn = TxnRequest {
         success: ops.map(|op| RequestOp { request: Some(op) }).into(),
@@ -380,7 +387,7 @@ async fn puts(url: &str, length: usize) {
 
 /// Calls that are reset right after they start.
 async fn resets(url: &str) {
-    let request = framed(&everything());
+    let request = framed(&all_keys());
     let mut raw = Raw::open(url).await;
     for stream in 0..50_000 {
         let stream = 2 * stream + 1;
@@ -413,19 +420,19 @@ async fn endless_headers(url: &str) {
 }
 
 /// Requests in one-byte frames, whose responses are not read.
-async fn crumbs(url: &str) {
+async fn tiny_frames(url: &str) {
     let request = framed(&LeaseKeepAliveRequest { id: 1 });
     let mut raw = Raw::connect(url, 0).await;
     for stream in 0..8 {
         let stream = 2 * stream + 1;
         let mut sent = raw.send(&call(stream, KEEP_ALIVE)).await;
-        let crumbs = request
+        let tiny_frames = request
             .iter()
             .flat_map(|byte| frame(DATA, 0, stream, &[*byte]));
-        let crumbs: Vec<u8> = crumbs.collect::<Vec<u8>>().repeat(1000);
+        let tiny_frames: Vec<u8> = tiny_frames.collect::<Vec<u8>>().repeat(1000);
         for _ in 0..100 {
             if sent.is_ok() {
-                sent = raw.send(&crumbs).await;
+                sent = raw.send(&tiny_frames).await;
             }
         }
     }
@@ -445,12 +452,12 @@ async fn idle_connections(url: &str) {
 
 /// Watches that are never read, during many writes.
 async fn unread_watches(url: &str) {
-    let mut dead = Vec::new();
+    let mut stalled = Vec::new();
     for _ in 0..20 {
         let mut raw = Raw::connect(url, 0).await;
         for stream in 0..WATCHES / 20 {
             // Each watches a different range, so they share no encoded events.
-            let end = format!("largf{}/{stream}", dead.len());
+            let end = format!("largf{}/{stream}", stalled.len());
             let create = WatchCreateRequest {
                 key: "large".into(),
                 range_end: end.into(),
@@ -464,7 +471,7 @@ async fn unread_watches(url: &str) {
             frames.extend(frame(DATA, 0, stream, &framed(&request)));
             raw.send(&frames).await.unwrap();
         }
-        dead.push(raw);
+        stalled.push(raw);
     }
     puts(url, EVENT).await;
 }
@@ -571,57 +578,63 @@ async fn memory_returns_to_the_system_after_a_burst() {
     while memory.now() > empty + AFTER_BURST {
         let kept = (memory.now() - empty) / MIB;
         assert!(began.elapsed() < LIMIT, "{kept} MiB are kept");
-        tokio::time::sleep(PARTING).await;
+        tokio::time::sleep(DISCONNECT_DELAY).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "measures memory, alone on the machine: make full SHARD=memory"]
-async fn memory_is_bounded_and_others_are_served_whatever_clients_do() {
+async fn memory_is_bounded_under_hostile_clients() {
     raise_file_limit();
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &["--unsafe-no-fsync", MEMORY]);
     fill(server.url()).await;
+    let memory = Memory::of(server.pid());
     let mut world = World {
-        memory: Memory::of(server.pid()),
+        idle_bytes: memory.now(),
+        memory,
         bystander: Bystander::new(server.url()),
         server,
-        beyond: Vec::new(),
+        exceeded: Vec::new(),
     };
     // A long response exists in up to three copies while it grows and is encoded.
     let long_reads = 3 * std::thread::available_parallelism().unwrap().get().max(2);
-    let lists = LONG_ANSWERS + long_reads * KEYS * (VALUE + 50) + BESIDE;
-    world.bear("ten lists", lists, ten_lists).await;
-    world.bear("unread lists", lists, unread_lists).await;
+    let lists = LIST_BUDGET + long_reads * KEYS * (VALUE + 50) + OVERHEAD;
+    world.check("ten lists", lists, ten_lists).await;
+    world.check("unread lists", lists, unread_lists).await;
     let writes = long_answers_to_writes;
-    world.bear("long answers to writes", lists, writes).await;
+    world.check("long answers to writes", lists, writes).await;
     // Each stream has one more chunk ready in addition to the one that is accounted for.
-    let answers = 2 * ANSWERS + BESIDE;
-    world.bear("unread pages", answers, unread_pages).await;
-    let (small, unread) = (SMALL_ANSWERS + BESIDE, unread_small_responses);
-    world.bear("unread small responses", small, unread).await;
-    let requests = REQUESTS + BESIDE;
+    let answers = 2 * RESPONSE_BUDGET + OVERHEAD;
+    world.check("unread pages", answers, unread_pages).await;
+    let (small, unread) = (SMALL_RESPONSE_BUDGET + OVERHEAD, unread_small_responses);
+    world.check("unread small responses", small, unread).await;
+    let requests = REQUEST_BUDGET + OVERHEAD;
     world
-        .bear("unfinished puts", requests, unfinished_puts)
+        .check("unfinished puts", requests, unfinished_puts)
         .await;
-    world.bear("packed puts", requests, packed_puts).await;
+    world.check("packed puts", requests, packed_puts).await;
     let large = async |url: &str| puts(url, MIB).await;
-    world.bear("large puts", requests, large).await;
-    let events = EVENTS + 3 * WATCHES * EVENT + BESIDE;
-    world.bear("unread watches", events, unread_watches).await;
+    world.check("large puts", requests, large).await;
+    let events = EVENT_BUDGET + 3 * WATCHES * EVENT + OVERHEAD;
+    world.check("unread watches", events, unread_watches).await;
     let keys = async |url: &str| _ = watches_of_long_keys(url).await;
     world
-        .bear("watches of long keys", EVENTS + BESIDE, keys)
+        .check("watches of long keys", EVENT_BUDGET + OVERHEAD, keys)
         .await;
-    world.bear("resets", lists, resets).await;
-    world.bear("endless headers", BESIDE, endless_headers).await;
-    world.bear("crumbs", BESIDE, crumbs).await;
-    world.bear("stalls", BESIDE, stalls).await;
-    let idle = 10_000 * CONNECTION + BESIDE;
-    world.bear("idle connections", idle, idle_connections).await;
+    world.check("resets", lists, resets).await;
+    world
+        .check("endless headers", OVERHEAD, endless_headers)
+        .await;
+    world.check("tiny frames", OVERHEAD, tiny_frames).await;
+    world.check("stalls", OVERHEAD, stalls).await;
+    let idle = 10_000 * CONNECTION + OVERHEAD;
+    world
+        .check("idle connections", idle, idle_connections)
+        .await;
     let longest = world.bystander.end().await;
     println!("a put and a get of others took {longest:.1?} at most");
-    assert!(world.beyond.is_empty(), "{:?}", world.beyond);
+    assert!(world.exceeded.is_empty(), "{:?}", world.exceeded);
     assert_eq!(world.server.ended(), None);
     let log = world.server.log();
     for bad in ["panicked", "\"level\":\"error\""] {

@@ -17,10 +17,16 @@ pub struct Release {
 }
 
 /// The releases whose servers this operator runs, oldest first.
-pub const RELEASES: &[Release] = &[Release {
-    cairn: (0, 1),
-    etcd: (3, 7),
-}];
+pub const RELEASES: &[Release] = &[
+    Release {
+        cairn: (0, 1),
+        etcd: (3, 7),
+    },
+    Release {
+        cairn: (0, 2),
+        etcd: (3, 7),
+    },
+];
 
 /// Parses the major and minor number of a version.
 pub fn parse_version(version: &str) -> Option<Number> {

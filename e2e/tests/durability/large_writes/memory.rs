@@ -39,8 +39,6 @@ const MIB: usize = 1 << 20;
 const BASE: usize = 320 * MIB;
 /// The most memory that a member may have: that, and three copies of the largest response.
 const CAP: usize = BASE + 3 * 64 * MIB;
-/// A member returns its freed pages a few seconds after a burst of work.
-const MAX_SETTLING: Duration = Duration::from_secs(20);
 const FLAGS: [&str; 6] = [
     "--unsafe-no-fsync",
     "--cairn-client-memory-bytes=67108864",
@@ -51,7 +49,7 @@ const FLAGS: [&str; 6] = [
     "--heartbeat-interval=500",
 ];
 /// More data means larger values, not more keys. The memory of a delete does follow the number of its keys, by the rate
-/// that `a_short_lease_outlives_the_delete_of_very_many_keys` checks.
+/// that `short_lease_outlives_large_delete` checks.
 const MAX_KEYS: usize = 128 << 10;
 const MAX_TXN_OPS: usize = 20_000;
 const LEASE: i64 = 7;
@@ -123,7 +121,7 @@ fn mark() -> Request {
 }
 
 /// Describes an answer that is not as expected. A write may time out, and is then applied all the same.
-fn expect<T>(answer: Result<T, Status>, is_too_large: bool) -> Option<String> {
+fn check_answer<T>(answer: Result<T, Status>, is_too_large: bool) -> Option<String> {
     let answer = answer.map(drop);
     let is_expected = match &answer {
         Ok(()) => !is_too_large,
@@ -182,7 +180,7 @@ impl Data {
         match touch {
             Touch::Lists => {
                 let lists = std::iter::repeat_n(Request::RequestRange(all_keys()), 4);
-                expect(self.kv().txn(txn(lists.chain([mark()]))).await, true)
+                check_answer(self.kv().txn(txn(lists.chain([mark()]))).await, true)
             }
             Touch::Comparison => {
                 let differs = Compare {
@@ -200,7 +198,7 @@ impl Data {
                         ..txn([mark()])
                     })
                     .await;
-                expect(
+                check_answer(
                     answer.map(|answer| assert!(answer.get_ref().succeeded)),
                     false,
                 )
@@ -224,7 +222,7 @@ impl Data {
                     })
                 };
                 let copies = txn((0..self.keys.min(MAX_TXN_OPS)).map(copy));
-                expect(self.kv().txn(copies).await, true)
+                check_answer(self.kv().txn(copies).await, true)
             }
             Touch::SortedRead => {
                 let highest = RangeRequest {
@@ -233,7 +231,7 @@ impl Data {
                     limit: 1,
                     ..all_keys()
                 };
-                expect(self.kv().range(highest).await, true)
+                check_answer(self.kv().range(highest).await, true)
             }
         }
     }
@@ -247,11 +245,11 @@ impl Data {
                     range_end,
                     prev_kv,
                 };
-                expect(self.kv().delete_range(delete).await, prev_kv)
+                check_answer(self.kv().delete_range(delete).await, prev_kv)
             }
             Removal::Revoke => {
                 let mut leases = LeaseClient::new(self.channel.clone());
-                expect(
+                check_answer(
                     leases.lease_revoke(LeaseRevokeRequest { id: LEASE }).await,
                     false,
                 )
@@ -313,25 +311,15 @@ impl Faults {
             let peak = format!("{step}: member {number} had {} MiB", memory.peak() / MIB);
             println!("{peak}");
             self.0.extend((memory.peak() > CAP).then_some(peak));
-
-            // Otherwise the next step would be charged with what this one has freed.
-            let began = Instant::now();
-            while memory.now() > BASE && began.elapsed() < MAX_SETTLING {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            memory.reset_peak();
+            memory.settle(BASE).await;
         }
     }
 }
 
 /// Restarts a member that copies all data before it is ready.
-async fn restart(server: &mut Server) {
+fn restart(server: &mut Server) {
     server.relaunch();
-    let began = Instant::now();
-    while !server.is_ready() && server.ended().is_none() && began.elapsed() < MAX_CATCH_UP {
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    server.wait_ready();
+    server.wait_ready_within(MAX_CATCH_UP);
 }
 
 async fn check_memory(seed: u64, data_bytes: usize) {
@@ -358,10 +346,10 @@ async fn check_memory(seed: u64, data_bytes: usize) {
         ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name).with_flags(flags.clone()));
     let mut servers = Server::found(folder.path(), &members);
     // The member that stops must not be the leader.
-    for at in 0..servers.len() {
-        let status = status(servers[at].url()).await;
+    for index in 0..servers.len() {
+        let status = status(servers[index].url()).await;
         if status.leader == status.header.unwrap().member_id {
-            servers.swap(0, at);
+            servers.swap(0, index);
         }
     }
     let data = Data::fill(&servers[0], data_bytes, value_bytes).await;
@@ -380,9 +368,9 @@ async fn check_memory(seed: u64, data_bytes: usize) {
     }
 
     let revision = status(servers[0].url()).await.header.unwrap().revision + 1;
-    let of_all = watch(&servers[0], all_keys(), revision, value_bytes).await;
+    let watcher_of_all = watch(&servers[0], all_keys(), revision, value_bytes).await;
     faults.0.extend(data.remove(removal).await);
-    assert_eq!(of_all.await.unwrap(), data.keys);
+    assert_eq!(watcher_of_all.await.unwrap(), data.keys);
     faults.check(&format!("{removal:?}"), &servers[..2]).await;
     let late = watch(&servers[1], one(key(data.keys - 1)), revision, value_bytes).await;
     assert_eq!(late.await.unwrap(), 1);
@@ -391,10 +379,10 @@ async fn check_memory(seed: u64, data_bytes: usize) {
         .await;
     assert!(!unrelated.is_finished());
 
-    restart(&mut servers[2]).await;
+    restart(&mut servers[2]);
     faults.check("catching up", &servers).await;
     servers[1].kill();
-    restart(&mut servers[1]).await;
+    restart(&mut servers[1]);
     faults.check("a replay", &servers).await;
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
     tokio::time::timeout(MAX_CATCH_UP, wait_for_equal_hashes(&urls))
@@ -408,13 +396,13 @@ fn first_seed() -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn entries_that_touch_more_data_than_the_cap_are_applied_within_it() {
+async fn large_entries_are_applied_within_cap() {
     check_memory(first_seed(), CAP + CAP / 8).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes tens of gigabytes: make full SHARD=memory"]
-async fn the_cap_holds_for_four_times_as_much_data() {
+async fn cap_holds_with_four_times_the_data() {
     for seed in first_seed()..first_seed() + 3 {
         check_memory(seed, 4 * CAP).await;
     }
@@ -422,7 +410,7 @@ async fn the_cap_holds_for_four_times_as_much_data() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes gigabytes: make full SHARD=memory"]
-async fn a_restore_replays_large_entries_within_the_cap() {
+async fn restore_replays_large_entries_within_cap() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     let server = Server::start(Kind::Cairn, folder.path(), &FLAGS);
@@ -431,8 +419,13 @@ async fn a_restore_replays_large_entries_within_the_cap() {
     let endpoints = format!("--endpoints={}", server.url());
     let run = ["backup", "run", &archive, &endpoints, "--verify=false"];
     let mut archiver = Process::cairn(&path("archiver.log"), &run, &[]);
+    let began = Instant::now();
     while !archiver.log().contains("archived a base") {
-        assert!(archiver.is_running(), "{}", archiver.log());
+        assert!(
+            archiver.is_running() && began.elapsed() < MAX_CATCH_UP,
+            "{}",
+            archiver.log()
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 

@@ -1,6 +1,6 @@
-//! Upgrades the chart from the previous version, without any effect on clusters.
+//! Upgrades the chart from each released version, without any effect on clusters, and then their members.
 
-use std::path::Path;
+use std::{fs, path::Path};
 
 use e2e::{
     k8s,
@@ -8,7 +8,7 @@ use e2e::{
     programs,
 };
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::kubernetes::operator::{
     LIMIT, NS, OPERATOR_NS, OPERATOR_PODS, Story, cluster, text, uid,
@@ -16,7 +16,7 @@ use crate::kubernetes::operator::{
 
 #[test]
 #[ignore = "about five minutes for each release: make full SHARD=operator-upgrade"]
-fn an_operator_takes_over_the_clusters_of_the_one_before() {
+fn released_operator_and_cluster_are_upgraded() {
     for release in previous::tried() {
         match ["cairn", "cairn-operator"].map(|name| release.program(name)) {
             [Some(server), Some(operator)] => take_over(release, [&server, &operator]),
@@ -29,27 +29,32 @@ fn take_over(release: Release, programs: [&Path; 2]) {
     let story = Story::begin();
     let folder = tempfile::tempdir().unwrap();
     assert!(release.extract(folder.path()));
-    let old = folder.path().join("charts/cairn-operator");
-    story.install_from(&old.display().to_string(), programs, &[], "");
+    let chart = folder.path().join("charts/cairn-operator");
+    let metadata = fs::read_to_string(chart.join("Chart.yaml")).unwrap();
+    let metadata: Value = serde_saphyr::from_str(&metadata).unwrap();
+    let version = text(&metadata["appVersion"]);
+    story.install_from(&chart.display().to_string(), &version, programs, &[], "");
+
     // The default would be the operator's own version, which `previous` changes.
-    let version = env!("CARGO_PKG_VERSION");
     let spec = format!("{{replicas: 3, version: {version}, storage: {{size: 1Gi}}}}");
     story.try_apply(&cluster("db", &spec)).unwrap();
     story.wait_ready("db", 3);
-    story.upgrade_the_chart(release);
+
+    story.upgrade_the_chart(release, &version);
     story.watch_one_namespace();
 }
 
 impl Story {
     /// No member is restarted. The features of the new operator arrive with the new server, on request.
-    fn upgrade_the_chart(&self, from: Release) {
+    fn upgrade_the_chart(&self, from: Release, old_version: &str) {
         let pods = self.pods("db");
         let has_tls = self.status("db")["tls"]["enabled"] == true;
         let load = self.load("db");
         let bin = programs();
         let operator = k8s::operator(&bin.join("cairn-operator")).unwrap();
         self.k8s.load_image(&operator).unwrap();
-        // The images of both versions have the same name here.
+
+        // A release can have the version of this tree, and then both images have the same name.
         let flags = "--wait --timeout=4m --set=podAnnotations.image=new";
         self.typed(
             "docs/kubernetes/upgrade.md",
@@ -61,10 +66,16 @@ impl Story {
         load.wait(100);
         self.assert_not_restarted(&pods);
         assert_eq!(self.status("db")["tls"]["enabled"], has_tls);
-        self.k8s
-            .load_image(&k8s::cairn(&bin.join("cairn")).unwrap())
-            .unwrap();
-        self.typed("docs/kubernetes/configuration.md", "cairn.dev/restart", &[]);
+        assert_eq!(self.status("db")["version"], old_version);
+
+        let server = k8s::cairn(&bin.join("cairn")).unwrap();
+        self.k8s.load_image(&server).unwrap();
+        let version = env!("CARGO_PKG_VERSION");
+        if version == old_version {
+            self.typed("docs/kubernetes/configuration.md", "cairn.dev/restart", &[]);
+        } else {
+            self.patch("db", &json!({"spec": {"version": version}}).to_string());
+        }
         self.k8s
             .wait_for("all members to be restarted", 2 * LIMIT, || {
                 let now = self.pods("db");
@@ -72,7 +83,12 @@ impl Story {
                 Ok((now.len() == 3 && now.iter().all(new)).then_some(()))
             })
             .unwrap();
+        self.wait_condition("db", "MembersUpdated", "True");
         self.wait_ready("db", 3);
+        for pod in self.pods("db").values() {
+            assert_eq!(pod["spec"]["containers"][0]["image"], server.reference());
+        }
+
         if from == previous::oldest() {
             self.give_an_older_cluster_requests();
         }
