@@ -19,25 +19,28 @@ async fn released_cluster_is_upgraded_under_load() {
     }
 }
 
-async fn upgrade(before: Release) {
+async fn upgrade(release: Release) {
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| {
-        let member = Member::new(Kind::CairnBefore(before), name);
+        let member = Member::new(Kind::CairnBefore(release), name);
         member.with_flags(short_log_flags(Kind::Cairn))
     });
     let all: Vec<&Member> = members.iter().collect();
     let mut servers = Server::found(folder.path(), &members);
+
     let targets = Arc::new(Targets::default());
     for (member, server) in members.iter().zip(&servers) {
         targets.set(member.name(), server);
     }
     let load = Load::start(Arc::clone(&targets), Options::default()).await;
+
     for (member, server) in members.iter().zip(&mut servers) {
         // Some work for each mix of versions.
         let before = load.operations();
         while load.operations() < before + 1_000 {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
+
         assert!(server.stop().success());
         let upgraded = member.clone().with_kind(Kind::Cairn);
         let upgraded = upgraded.with_flags(short_log_flags(Kind::Cairn));
@@ -45,9 +48,11 @@ async fn upgrade(before: Release) {
         server.wait_ready();
         targets.set(member.name(), server);
     }
+
     let verdict = load.finish().await;
     println!("{verdict:?}");
     wait_for_equal_hashes(&urls_of(&servers)).await;
+
     // The new version also restarts on its own data.
     for server in &mut servers {
         server.kill();
