@@ -26,7 +26,7 @@ use k8s_openapi::{
 };
 use kube::{Api, ResourceExt, api::Patch};
 use limiter::Rules;
-use mtls::issue::{CertificateRequest, Use};
+use mtls::issue::{CertificateRequest, IssueError, Use};
 use planner::{
     access::{
         has_settings,
@@ -450,7 +450,7 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
             .as_ref()
             .and_then(|cluster| cluster.signer.as_ref());
         let (Some(signer), Some(name)) = (signer, user.recorded_name()) else {
-            return Err(Error::Certificate("no CA can sign it".to_owned()));
+            return Err(IssueError("no CA can sign it".to_owned()).into());
         };
 
         let request = CertificateRequest::Leaf {

@@ -40,7 +40,7 @@ pub struct Executor<'a, E> {
     /// Bounds each call by the Lease.
     pub fence: &'a Fence,
     /// Generates certificates.
-    pub mint: &'a IssueFn,
+    pub issue_certificate: &'a IssueFn,
 }
 
 impl<E: Etcd> Executor<'_, E> {

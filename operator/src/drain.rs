@@ -16,7 +16,7 @@ use kube::{
 /// constantly.
 pub fn watch_cordons(client: Client) -> impl Stream<Item = ()> + Send + 'static {
     let cordoned = watcher::Config::default().fields("spec.unschedulable=true");
-    let events = watcher(Api::<Node>::all(client), cordoned).default_backoff();
+    let events = watcher::watcher(Api::<Node>::all(client), cordoned).default_backoff();
     let mut cordoned_nodes = BTreeSet::new();
     events.filter_map(move |event| {
         let new = event.is_ok_and(|event| is_new(&mut cordoned_nodes, event));

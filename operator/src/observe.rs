@@ -23,13 +23,12 @@ use jiff::Timestamp;
 use k8s_openapi::{api::storage::v1::StorageClass, apimachinery::pkg::apis::meta::v1::ObjectMeta};
 use kube::{Api, Client, ResourceExt, api::ListParams};
 use mtls::connect::ConnectionSettings;
-use planner::observed::member::Volume;
 use planner::{
     Settings,
     desired::{Desired, TemplateId},
     metadata::annotation,
     names::{self, Names},
-    observed::{Failure, Observed, backups::Backups},
+    observed::{Failure, Observed, backups::Backups, member::Volume},
     pki::Pki,
     schedule::Maintenance,
 };

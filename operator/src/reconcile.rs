@@ -26,7 +26,7 @@ use planner::{
     event::EventType,
     names::Names,
     observed::Observed,
-    plan::{Plan, Step},
+    plan::{Plan, Step, plan},
     time::backoff,
 };
 use spans::{Work, attribute, start_child};
@@ -44,7 +44,7 @@ use crate::{
     telemetry::Telemetry,
 };
 
-use self::{announce::EVENT_TIMEOUT, memory::Memory};
+use self::memory::Memory;
 
 /// Maximum number of passes in one reconciliation, so that other clusters get their turn.
 const MAX_PASSES: usize = 40;
@@ -54,6 +54,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub const REST: Duration = Duration::from_secs(30);
 /// Maximum backoff after failed reconciliations.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// Timeout for publishing an event. The reconciliation waits meanwhile.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state that all reconciliations share.
 pub struct Context<E> {
@@ -68,9 +70,9 @@ pub struct Context<E> {
     memory: Mutex<BTreeMap<(String, String), Memory>>,
     planner: fn(&Observed) -> Plan,
     pub(crate) clock: Clock,
-    pub(crate) mint: IssueFn,
+    pub(crate) issue_certificate: IssueFn,
     traces: Option<Work>,
-    pub(crate) ending: CancellationToken,
+    pub(crate) shutdown: CancellationToken,
 }
 
 /// Returns the current time.
@@ -237,7 +239,8 @@ impl<E: Etcd> Context<E> {
                 traced.add_attribute(|| attribute("cairn.outcome", format!("{outcome:?}")));
                 info!(step, ?outcome, "done");
                 {
-                    let memory = self.memory.lock().entry(key).or_default();
+                    let mut memories = self.memory.lock();
+                    let memory = memories.entry(key).or_default();
                     if outcome == Outcome::NotYet {
                         memory.record_postponed(&plan.step, observed.now);
                         return Ok(PassOutcome::Waiting);
@@ -250,7 +253,8 @@ impl<E: Etcd> Context<E> {
             Err(error) => {
                 traced.mark_failed(&error);
                 if !error.is_conflict() {
-                    let memory = self.memory.lock().entry(key).or_default();
+                    let mut memories = self.memory.lock();
+                    let memory = memories.entry(key).or_default();
                     memory.record_failure(&plan.step, &error, observed.now);
                 }
                 Err(error)

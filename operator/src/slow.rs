@@ -16,9 +16,9 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 const STALE_AFTER: Duration = Duration::from_secs(60);
 
 struct Call<T> {
-    ending: Shared<BoxFuture<'static, Result<T, String>>>,
+    result: Shared<BoxFuture<'static, Result<T, String>>>,
     /// The time of the last request.
-    asked: Instant,
+    requested_at: Instant,
 }
 
 /// Running calls, by name. Clones share them. Nothing depends on this state: a new process starts the calls again.

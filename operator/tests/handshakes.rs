@@ -81,10 +81,7 @@ impl Member {
             let hosts =
                 subject_alt_names(&names(), 0, side, "cluster.local", &["db.example".into()]);
             let minted = issue::sign(&issuer, "db-0", &hosts, Use::Member, now, LEAF_LIFE).unwrap();
-            assert!(issue::is_key_of(
-                &Certificate::read(&minted.certificate)[0],
-                &minted.key
-            ));
+            assert!(Certificate::read(&minted.certificate)[0].has_key(&minted.key));
             let read = Certificate::read(&minted.certificate).remove(0);
             assert_eq!(read.hosts, hosts);
             assert_eq!(read.issuer, issuer.certificate.name);

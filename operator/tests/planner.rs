@@ -37,8 +37,7 @@ fn settled(mut seen: Observed) -> (Observed, Step) {
         }
         seen.status = plan.status;
         // The next observation depends on the status.
-        seen.names
-            .take_cover((&seen.spec, &seen.status), &[], false, false);
+        seen.infer_tls_mode(&[], false, false);
         seen.template.tls_mode = seen.template.tls_mode.map(|_| seen.names.tls_mode());
         note_covers(&mut seen);
     }

@@ -565,7 +565,8 @@ async fn handshake(
     let connect = async {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
-        let connector = TlsConnector::from(config).with_alpn(vec![b"h2".to_vec()]);
+        let connector = TlsConnector::from(config);
+        let connector = connector.with_alpn(vec![b"h2".to_vec()]);
         let connecting = tls::with_go_errors(connector.connect(name, stream));
         connecting.await.map_err(std::io::Error::other)
     };

@@ -7,7 +7,6 @@ pub mod settings;
 pub mod store;
 
 use crds::{EtcdClusterSpec, EtcdClusterStatus, status::condition::ACCESS_READY};
-use futures::future::ready;
 
 use crate::{message::ConditionReason, observed::Observed};
 

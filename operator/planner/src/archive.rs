@@ -7,7 +7,7 @@ use crds::{
     backup::{Backup, BootstrapRestore, Bucket, SecretRef},
 };
 
-use crate::{names::Names, observed::member::Volume};
+use crate::names::Names;
 
 /// The location of an archive.
 #[derive(Clone, Debug, PartialEq)]

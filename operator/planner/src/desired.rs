@@ -1,6 +1,6 @@
 //! Builds the desired objects from a cluster's spec. These functions are pure.
 
-mod access;
+pub mod access;
 mod backup;
 pub mod certificates;
 mod network;
@@ -35,11 +35,6 @@ use crate::{
         RESTART, SERVING, SIZE, SPEC_HASH, TEMPLATE_HASH, TLS_MODE_ANNOTATION, TlsMode, VERSION,
         VOLUME_UID, WAL_VOLUME,
     },
-};
-
-pub use self::access::ACCESS_VOLUME;
-pub(crate) use self::access::{
-    ACCESS_FLAGS, ACCESS_FOLDER, ISSUERS_FILE, LIMITS_FILE, access_file_flags,
 };
 
 /// The user and group that the server runs as.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use contract::clients::Client;
 use crds::EtcdCluster;
 use kube::ResourceExt;
 

@@ -220,7 +220,7 @@ pub const RULES: &[Rule] = &[
     Rule::new("UpdateMember", WithStatus(update_member)),
     // Members that the operator did not add count towards the quorum, so they block scaling.
     Rule::new("ReportUnknownMembers", ReadOnly(report_unknown_members)),
-    Rule::new("ScaleIn", WithStatus(scale_in)),
+    Rule::new("ScaleIn", WithStatus(scale_in::scale_in)),
     Rule::new("ScaleOut", WithStatus(scale_out)),
     // Defragmentation waits for alarms.
     Rule::new("AwaitAlarms", WithStatus(clear_alarms)),

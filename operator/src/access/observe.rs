@@ -419,7 +419,7 @@ pub(super) async fn read_settings(
         map: config_map,
         kubernetes,
         pods: pods.iter().map(parse_pod).collect(),
-        are_sets_updated: sets.all(|set| set.template.spec_hash == observed.template.spec),
+        are_sets_updated: sets.all(|set| set.template.spec_hash == observed.template.spec_hash),
     })
 }
 

@@ -79,7 +79,7 @@ where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
 {
     let mut hashes: HashMap<String, String> = HashMap::new();
-    let events = watcher(api, watcher::Config::default()).default_backoff();
+    let events = watcher::watcher(api, watcher::Config::default()).default_backoff();
     let triggers = events.filter_map(move |event| {
         ready(match event {
             Ok(Event::Apply(object) | Event::InitApply(object)) => {
@@ -134,7 +134,7 @@ fn describe_cluster(cluster: &DeserializeGuard<EtcdCluster>) -> Option<(Trigger,
 /// The names of the Secrets that change in a namespace. Only their metadata is transferred, and nothing is kept.
 fn changed_secrets(client: &Client, namespace: &str) -> impl Stream<Item = String> + Send + use<> {
     let api: Api<PartialObjectMeta<Secret>> = Api::namespaced(client.clone(), namespace);
-    let changes = watcher(api, watcher::Config::default()).default_backoff();
+    let changes = watcher::watcher(api, watcher::Config::default()).default_backoff();
     // Without this watch, the periodic pass finds the change.
     let changes = changes.touched_objects();
     changes.filter_map(|secret| ready(secret.ok().map(|secret| secret.name_any())))

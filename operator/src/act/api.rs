@@ -68,7 +68,6 @@ pub(crate) fn api_error(action: &str) -> impl FnOnce(kube::Error) -> Error + '_ 
 }
 
 /// Writes the status of exactly this version of an object.
-
 pub(crate) async fn write_status<K: Namespaced>(
     client: &Client,
     fence: &Fence,

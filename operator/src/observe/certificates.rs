@@ -235,7 +235,7 @@ pub async fn fetch_presented<E: Etcd>(
 pub async fn fetch_connected<E: Etcd>(
     etcd: &E,
     observed: &Observed,
-) -> BTreeMap<i64, Option<Vec<Client>>> {
+) -> BTreeMap<i64, Option<Vec<contract::clients::Client>>> {
     if observed.pki.outgoing_client_cas().is_empty() {
         return BTreeMap::new();
     }

@@ -1,7 +1,5 @@
 //! Publishes the events about a changed status and about an executed step.
 
-use std::time::Duration;
-
 use crds::{
     EtcdClusterStatus,
     status::{OperationType, TlsChange, condition},
@@ -15,9 +13,6 @@ use planner::{
 use crate::etcd::Etcd;
 
 use super::{Context, object_reference};
-
-/// Timeout for publishing an event. The reconciliation waits meanwhile.
-pub(super) const EVENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl<E: Etcd> Context<E> {
     pub(super) async fn announce_status(&self, observed: &Observed, status: &EtcdClusterStatus) {

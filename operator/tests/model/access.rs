@@ -619,15 +619,8 @@ async fn the_operator_reads_the_clients_of_a_real_member_without_itself() {
     for kind in [Kind::Cairn, Kind::Etcd] {
         let member = RealMember::start(kind, &World::new());
         let (ca, hosts) = (&member.issuer, BTreeSet::new());
-        let own = issue::sign(
-            &ca,
-            "shop",
-            &hosts,
-            Use::Client,
-            Timestamp::now(),
-            LEAF_LIFE,
-        )
-        .unwrap();
+        let own =
+            issue::sign(ca, "shop", &hosts, Use::Client, Timestamp::now(), LEAF_LIFE).unwrap();
         let config =
             ::tls::client_config(&ca.certificate.pem(), &own.certificate, &own.key).unwrap();
         let (endpoint, address) = (

@@ -379,7 +379,7 @@ fn a_certificate_follows_the_ca_the_name_and_the_time() {
     let (ca, other) = (new_ca(), new_ca());
     let secret = |issuer: &Issuer, name: &str, owner: &str, trusted: &str| {
         let own = issue::sign(
-            &issuer,
+            issuer,
             name,
             &BTreeSet::new(),
             Use::Client,

@@ -52,7 +52,7 @@ static LEAVES: LazyLock<BTreeMap<(Side, i64, usize, bool), Certificate>> = LazyL
             let made = *NOW - SignedDuration::from_hours(24 * days);
             let hosts = subject_alt_names(&names(), number, side, "cluster.local", &[]);
             let issuer = &CAS[&side][ca];
-            let minted = issue::sign(&issuer, "db", &hosts, Use::Member, made, LEAF_LIFE);
+            let minted = issue::sign(issuer, "db", &hosts, Use::Member, made, LEAF_LIFE);
             let leaf = Certificate::read(&minted.unwrap().certificate).remove(0);
             all.insert((side, number, ca, old), leaf);
         }

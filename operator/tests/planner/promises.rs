@@ -202,7 +202,7 @@ fn check_restart(seen: &Observed, facts: &Facts<'_>, step: &Step) {
             assert_eq!(own.set.as_ref().unwrap().template, seen.template);
             let pod = &own.pod.as_ref().unwrap().template;
             assert_ne!(*pod, seen.template, "for nothing");
-            let asked = pod.spec != seen.template.spec_hash || seen.spec.tls.enabled.is_some();
+            let asked = pod.spec_hash != seen.template.spec_hash || seen.spec.tls.enabled.is_some();
             assert!(
                 asked || seen.maintenance.open == Some(true),
                 "no user requested it"

@@ -227,7 +227,7 @@ pub enum Step {
     /// A step for the WAL PVC of this member.
     Wal(i64, WalStep),
     /// A step for certificates.
-    Certificates(pki::Step),
+    Certificates(pki::step::Step),
     /// Correct the common labels and annotations of an object.
     Relabel(Box<Relabel>),
     /// A step for backups or restores.
@@ -284,7 +284,7 @@ impl Step {
         )
     }
 
-    /// The key under which the step is deferred when it fails; see [`pki::Step::key`].
+    /// The key under which the step is deferred when it fails; see [`pki::step::Step::key`].
     pub fn key(&self) -> Cow<'static, str> {
         match self {
             Self::Certificates(step) => step.key(),

@@ -46,7 +46,7 @@ fn give_for(run: &Run, issuer: &Issuer, name: &str, hosts: &[&str], life: Signed
 fn store(world: &mut World, issuer: &Issuer, name: &str, hosts: &[&str], life: SignedDuration) {
     let now = Timestamp::now();
     let hosts = hosts.iter().map(|&host| host.to_owned()).collect();
-    let minted = issue::sign(&issuer, "root", &hosts, Use::Member, now, life);
+    let minted = issue::sign(issuer, "root", &hosts, Use::Member, now, life);
     let minted = minted.unwrap();
     let files = [
         ("tls.crt", minted.certificate),
