@@ -239,7 +239,8 @@ impl<E: Etcd> Context<E> {
                 traced.add_attribute(|| attribute("cairn.outcome", format!("{outcome:?}")));
                 info!(step, ?outcome, "done");
                 {
-                    let memory = self.memory.lock().entry(key).or_default();
+                    let mut memories = self.memory.lock();
+                    let memory = memories.entry(key).or_default();
                     if outcome == Outcome::NotYet {
                         memory.record_postponed(&plan.step, observed.now);
                         return Ok(PassOutcome::Waiting);
@@ -252,7 +253,8 @@ impl<E: Etcd> Context<E> {
             Err(error) => {
                 traced.mark_failed(&error);
                 if !error.is_conflict() {
-                    let memory = self.memory.lock().entry(key).or_default();
+                    let mut memories = self.memory.lock();
+                    let memory = memories.entry(key).or_default();
                     memory.record_failure(&plan.step, &error, observed.now);
                 }
                 Err(error)
