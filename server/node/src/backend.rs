@@ -4,7 +4,7 @@
 mod keys;
 mod leases;
 mod members;
-mod upkeep;
+mod maintenance;
 
 use std::{
     sync::{Arc, atomic::Ordering},

@@ -2,9 +2,9 @@
 //! peers. The leader periodically compares all keys, and the stored hashes of compactions. A mismatch raises the
 //! CORRUPT alarm, which blocks writes until a user disarms it.
 //!
-//! `judge.rs` evaluates the hashes.
+//! `compare.rs` evaluates the hashes.
 
-mod judge;
+mod compare;
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ use tokio::{
 };
 use tracing::{error, info, warn};
 
-use self::judge::{CompactionVerdict, Finding, Initial, OwnHash, Peer};
+use self::compare::{CompactionVerdict, Finding, Initial, OwnHash, Peer};
 use super::{backend::NodeBackend, shared::Shared};
 
 /// The intervals of the periodic checks.
@@ -68,7 +68,7 @@ impl Local<'_> {
         .await;
         let mut differ = 0;
         for peer in &peers {
-            let outcome = judge::judge_initial(&hash, peer);
+            let outcome = compare::judge_initial(&hash, peer);
             if outcome == Initial::Differs {
                 differ += 1;
             }
@@ -185,7 +185,7 @@ async fn check_keys(shared: &Arc<Shared>) -> Result<(), Error> {
     // A peer may be ahead because of requests in flight. Catch up first, so that only real differences remain.
     backend.wait_linearizable().await?;
     let after = OwnHash::of(backend.hash_at(0).await?);
-    let findings = judge::keys(shared.settings.member_id, &before, &after, &peers);
+    let findings = compare::keys(shared.settings.member_id, &before, &after, &peers);
     for finding in &findings {
         log_finding(finding);
     }
@@ -266,7 +266,7 @@ async fn check_compactions(shared: &Arc<Shared>, checked: i64) -> i64 {
             continue;
         }
         log_skipped(leader, &own, &peers);
-        match judge::judge_compaction(leader, &own, &peers) {
+        match compare::judge_compaction(leader, &own, &peers) {
             CompactionVerdict::Agreed => {
                 info!(
                     "number-of-peers-checked" = peers.len(),
@@ -321,7 +321,7 @@ fn log_skipped(leader: u64, own: &KeyValueHash, peers: &[Peer]) {
 }
 
 fn log_differing(leader: u64, own: &KeyValueHash, alarms: &[u64], groups: &[(u32, Vec<u64>)]) {
-    let of_cluster = alarms == [judge::WHOLE_CLUSTER];
+    let of_cluster = alarms == [compare::WHOLE_CLUSTER];
     if of_cluster {
         error!(
             "leader-id" = %format_args!("{leader:x}"),

@@ -24,7 +24,7 @@ use datadir::{read_identity, write_synced};
 use process::format_error;
 use tracing::{info, warn};
 
-use crate::{Node, front::Front, security::MemberTls};
+use crate::{Node, startup_router::Front, security::MemberTls};
 
 /// How often a waiting member reads its record.
 const POLL: Duration = Duration::from_millis(250);

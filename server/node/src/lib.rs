@@ -28,8 +28,8 @@ mod debug;
 mod discover;
 mod disk;
 mod downgrade;
-mod forced;
-mod front;
+mod force_new_cluster;
+mod startup_router;
 mod guard;
 mod hasher;
 mod inbox;
@@ -40,7 +40,7 @@ mod membership;
 mod oidc;
 mod open;
 mod pace;
-mod parts;
+mod child_spans;
 mod peer_runtime;
 mod peers;
 mod probes;
@@ -82,7 +82,7 @@ use self::{
     apply::{Applier, ApplyInput},
     backend::NodeBackend,
     bootstrap::NoAnswer,
-    forced::Unfit,
+    force_new_cluster::Unfit,
     raft::{Outbox, Pending, Raft, RaftInput, RaftQueue},
     security::MemberTls,
     shared::{Settings, Shared, SharedParts, Snapshot, StopReason},

@@ -26,7 +26,7 @@ use wal::{Metadata, OsVfs, SnapshotMark, Vfs, Wal};
 
 use super::{
     bootstrap::Founding,
-    forced::{self, LocalState},
+    force_new_cluster::{self, LocalState},
     takeover,
 };
 
@@ -179,7 +179,7 @@ pub(crate) async fn open(
             ),
             keeps_all: config.guard.is_some(),
         };
-        if forced::restart_alone(&mut wal, &left)? {
+        if force_new_cluster::restart_alone(&mut wal, &left)? {
             drop(wal);
             (wal, recovered) = open_log(config, &vfs, log, applied)?;
         }

@@ -24,7 +24,7 @@ use tokio::{
 use tracing::{Level, enabled, error, info, warn};
 
 use crate::{
-    Node, StopReason, addresses, debug, discover, front::Front, guard, security::MemberTls,
+    Node, StopReason, addresses, debug, discover, startup_router::Front, guard, security::MemberTls,
     settings,
 };
 

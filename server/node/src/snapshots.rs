@@ -1,7 +1,7 @@
 //! Sends and receives snapshots. Clients and lagging members get a database file in etcd's format. Members that support
 //! it get the engine's own files instead. A received snapshot is stored until it is installed.
 
-mod pieces;
+mod chunks;
 
 use std::{
     collections::{HashMap, HashSet},
@@ -33,7 +33,7 @@ use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tracing::{info, warn};
 use wal::{OsVfs, Vfs};
 
-use self::pieces::{Pieces, WAITING_PIECES};
+use self::chunks::{Pieces, WAITING_PIECES};
 use super::{
     raft::RaftInput,
     shared::{Shared, Snapshot},

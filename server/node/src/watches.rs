@@ -22,7 +22,7 @@ use tokio::{
 use watch::{Demand, Gauges, History, Hub, PublishOutcome, StreamId};
 
 use super::{
-    parts,
+    child_spans,
     shared::{Shared, Snapshot},
 };
 
@@ -304,7 +304,7 @@ impl WatchHandle for Handle {
             // Users or roles may have changed since the permission check.
             self.permitted_at = None;
         }
-        let part = parts::watch(&r);
+        let part = child_spans::watch(&r);
         if part.is_traced() {
             self.parts.insert(id, part);
         }

@@ -14,7 +14,7 @@ use proto::{
 use state::{AuthInfo, Error, Published, Reply};
 
 use super::{NodeBackend, expect_reply};
-use crate::{interceptor::value_length, parts, shared::Snapshot, telemetry, watches};
+use crate::{interceptor::value_length, child_spans, shared::Snapshot, telemetry, watches};
 
 /// A value that a put keeps is in memory about this often, on its way into RocksDB.
 const COPIES_OF_KEPT_VALUES: usize = 4;
@@ -68,7 +68,7 @@ impl api::Keys for NodeBackend {
         caller: &Caller,
         r: RangeRequest,
     ) -> Result<framed::RangeResponse, Error> {
-        let _part = parts::range(&r);
+        let _part = child_spans::range(&r);
         let began = self.shared.now();
         if !r.serializable {
             let _counted = self
@@ -109,7 +109,7 @@ impl api::Keys for NodeBackend {
 
     async fn put(&self, caller: &Caller, r: PutRequest) -> Result<PutResponse, Error> {
         self.admit_size(state::cost::put(&r)).await?;
-        let part = parts::put(&r);
+        let part = child_spans::put(&r);
         let request = InternalRaftRequest {
             put: Some(r),
             ..InternalRaftRequest::default()
@@ -123,7 +123,7 @@ impl api::Keys for NodeBackend {
         caller: &Caller,
         r: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Error> {
-        let part = parts::delete_range(&r);
+        let part = child_spans::delete_range(&r);
         let request = InternalRaftRequest {
             delete_range: Some(r),
             ..InternalRaftRequest::default()
@@ -134,7 +134,7 @@ impl api::Keys for NodeBackend {
 
     async fn txn(&self, caller: &Caller, r: TxnRequest) -> Result<TxnResponse, Error> {
         if mvcc::is_read_only(&r) {
-            let _part = parts::txn(&r);
+            let _part = child_spans::txn(&r);
             if !mvcc::is_serializable(&r) {
                 let _counted = self.shared.budget.hold_request(r.encoded_len());
                 self.wait_linearizable().await?;
@@ -155,7 +155,7 @@ impl api::Keys for NodeBackend {
             // Boxed: few calls get here, but the future would enlarge all of them.
             Box::pin(self.admit_kept_values(caller, &r, kept)).await?;
         }
-        let part = parts::txn(&r);
+        let part = child_spans::txn(&r);
         let request = InternalRaftRequest {
             txn: Some(r),
             ..InternalRaftRequest::default()
@@ -169,7 +169,7 @@ impl api::Keys for NodeBackend {
         caller: &Caller,
         r: CompactionRequest,
     ) -> Result<CompactionResponse, Error> {
-        let part = parts::compact(&r);
+        let part = child_spans::compact(&r);
         let mut compacted = self.shared.compacted.subscribe();
         let request = InternalRaftRequest {
             compaction: Some(r),

@@ -12,7 +12,7 @@ use state::{Auth, AuthInfo, Error, Reply, Revoked};
 use tokio::time::{sleep, timeout};
 
 use super::{NodeBackend, POLL_INTERVAL, expect_reply};
-use crate::{lock_lessor, parts, tasks};
+use crate::{lock_lessor, child_spans, tasks};
 
 impl NodeBackend {
     /// Waits until an expired lease is revoked, or this member loses leadership.
@@ -194,7 +194,7 @@ impl api::Leases for NodeBackend {
             // As in etcd, use a request ID without its sign bit. It is unique.
             r.id = (self.shared.next_id() & i64::MAX as u64) as i64;
         }
-        let part = parts::lease_grant(&r);
+        let part = child_spans::lease_grant(&r);
         self.require_user(caller).await?;
         let request = InternalRaftRequest {
             lease_grant: Some(r),
@@ -209,7 +209,7 @@ impl api::Leases for NodeBackend {
         caller: &Caller,
         r: LeaseRevokeRequest,
     ) -> Result<(LeaseRevokeResponse, Revoked), Error> {
-        let part = parts::lease_revoke(&r);
+        let part = child_spans::lease_revoke(&r);
         self.require_user(caller).await?;
         let request = InternalRaftRequest {
             lease_revoke: Some(r),
@@ -224,7 +224,7 @@ impl api::Leases for NodeBackend {
     }
 
     async fn lease_keep_alive(&self, caller: &Caller, id: i64) -> Result<i64, Error> {
-        let _part = parts::lease_renew(id);
+        let _part = child_spans::lease_renew(id);
         self.ask_leader(|| async move {
             match self.remote_leader() {
                 Some((client, urls)) => {
