@@ -7,7 +7,7 @@
 //! Start reading in `run`.
 //!
 //! Writing: `run.rs` is the archiver. In it `follow.rs` archives the journal with the times that `clocks.rs` chooses, and
-//! `upkeep.rs` takes, verifies and deletes bases. `survey.rs` and `scrub.rs` check what the archive still has, and
+//! `maintenance.rs` takes, verifies and deletes bases. `survey.rs` and `scrub.rs` check what the archive still has, and
 //! `status.rs` reports on all of them. `history.rs` finds the cluster's history, and `base.rs` takes a database.
 //!
 //! Reading: `newest.rs` chooses a history, `moment.rs` finds the objects for a moment, and `replay.rs` builds its state,
@@ -31,7 +31,7 @@ mod scratch;
 mod scrub;
 mod status;
 mod survey;
-mod upkeep;
+mod maintenance;
 mod verify;
 
 use std::{

@@ -11,7 +11,7 @@ use tokio::{runtime::Handle, sync::watch, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::{follow::Follower, scratch::Scratch, status::Status, upkeep::Upkeep};
+use super::{follow::Follower, scratch::Scratch, status::Status, maintenance::Upkeep};
 
 /// How long the last log objects may take after a signal.
 const LAST_WRITE: Duration = Duration::from_secs(10);
