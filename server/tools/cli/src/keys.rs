@@ -13,7 +13,10 @@ use process::command::{self, BAD_ARGUMENTS, BAD_CONNECTION, CommandError, FAILED
 use proto::etcdserverpb::{RangeRequest, RangeResponse, kv_client::KvClient};
 use tonic::{Request, Response, Status, transport::Channel};
 
-use self::output::{Format, Printer, quote};
+use self::{
+    output::{Format, Printer, quote},
+    requests::bad_arguments,
+};
 
 /// The time that a user has to interrupt the delete of a range, whose end may have been meant as a second key.
 const RANGE_DELETE_PAUSE: Duration = Duration::from_secs(2);
@@ -23,7 +26,7 @@ pub fn start(command: &KeyCommand) -> ExitCode {
     command::run_to_end(async {
         let client = &command.client;
         let printer = Printer::new(&command.write_out, command.hex)?;
-        let words: Vec<Bytes> = as_typed(&command.words)
+        let words: Vec<Bytes> = original_bytes(&command.words)
             .into_iter()
             .map(|word| word.into_vec().into())
             .collect();
@@ -39,7 +42,7 @@ pub fn start(command: &KeyCommand) -> ExitCode {
 
 /// The original bytes of arguments. Flags are parsed from text in which invalid UTF-8 is replaced, but keys and values
 /// may have any bytes.
-fn as_typed(words: &[String]) -> Vec<OsString> {
+fn original_bytes(words: &[String]) -> Vec<OsString> {
     let mut arguments = std::env::args_os().skip(1);
     words
         .iter()
@@ -59,12 +62,10 @@ async fn get(
 ) -> Result<(), CommandError> {
     let request = requests::range(words, flags)?;
     if flags.count_only && printer.format != Format::Fields {
-        let problem = "--count-only is only for `--write-out=fields`";
-        return Err(CommandError::new(BAD_ARGUMENTS, problem));
+        return bad_arguments("--count-only is only for `--write-out=fields`");
     }
     if flags.print_value_only && printer.format != Format::Simple {
-        let problem = "print-value-only is only for `--write-out=simple`";
-        return Err(CommandError::new(BAD_ARGUMENTS, problem));
+        return bad_arguments("print-value-only is only for `--write-out=simple`");
     }
 
     let response = send(client, &request, "", async |mut kv, request| {
@@ -83,16 +84,16 @@ async fn read_stream(
     request: Request<RangeRequest>,
 ) -> Result<RangeResponse, Status> {
     let mut parts = kv.range_stream(request).await?.into_inner();
-    let mut whole = RangeResponse::default();
+    let mut joined = RangeResponse::default();
     while let Some(part) = parts.message().await? {
         let mut part = part.range_response.unwrap_or_default();
-        whole.kvs.append(&mut part.kvs);
-        whole = RangeResponse {
-            kvs: whole.kvs,
+        joined.kvs.append(&mut part.kvs);
+        joined = RangeResponse {
+            kvs: joined.kvs,
             ..part
         };
     }
-    Ok(whole)
+    Ok(joined)
 }
 
 /// What follows the error of a write that got no answer.
@@ -136,11 +137,11 @@ async fn delete(
     printer.print_delete(response.await?.get_ref())
 }
 
-/// Sends a request to one member. `if_unanswered` is added to the error if the connection fails during the call.
+/// Sends a request to one member. `unanswered_hint` is added to the error if the connection fails during the call.
 async fn send<R: Clone, T>(
     client: &Client,
     request: &R,
-    if_unanswered: &str,
+    unanswered_hint: &str,
     call: impl AsyncFn(KvClient<Channel>, Request<R>) -> Result<T, Status>,
 ) -> Result<T, CommandError> {
     let members = connect(client)?;
@@ -159,9 +160,9 @@ async fn send<R: Clone, T>(
 
     answer.await.map_err(|status| {
         if is_unanswered(&status) {
-            CommandError::new(FAILED, describe_status(member, &status) + if_unanswered)
+            CommandError::new(FAILED, describe_status(member, &status) + unanswered_hint)
         } else {
-            refusal(&status)
+            refusal_error(&status)
         }
     })
 }
@@ -174,7 +175,7 @@ fn connect(client: &Client) -> Result<Members, CommandError> {
 }
 
 /// The error for a call that a member has refused.
-fn refusal(status: &Status) -> CommandError {
+fn refusal_error(status: &Status) -> CommandError {
     let is_login = status.message().contains("authentication failed");
     let code = if is_login { BAD_CONNECTION } else { FAILED };
     CommandError::new(code, status.message().to_owned())

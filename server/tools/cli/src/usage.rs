@@ -1,7 +1,8 @@
 //! `cairn usage`: what each client and prefix uses of the members, beside its limits.
 
 use std::{
-    collections::HashMap,
+    cmp::Reverse,
+    collections::{BTreeMap, HashMap},
     fmt::Write as _,
     io::{self, Write as _},
     process::ExitCode,
@@ -17,23 +18,53 @@ use process::{
     format_error,
 };
 use proto::cairnpb::{Account, UsageResponse};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 /// Rates are measured over this time.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The heading of each column, its field, and the limit that it is compared with.
-const COLUMNS: [(&str, &str, &str); 10] = [
-    ("KIND", "kind", ""),
-    ("NAME", "name", ""),
-    ("REQUESTS/S", "requestsPerSecond", "requestsPerSecond"),
-    ("BYTES/S", "bytesPerSecond", "bytesPerSecond"),
-    ("RUNNING", "running", "concurrentRequests"),
-    ("WATCHES", "watches", "watches"),
-    ("LEASES", "leases", "leases"),
-    ("STORED", "storedBytes", "storedBytes"),
-    ("DELAYED", "delayed", ""),
-    ("REFUSED", "refused", ""),
+/// The headings of the table, in the order of [`Row::to_cells`].
+const HEADINGS: [&str; 10] = [
+    "KIND",
+    "NAME",
+    "REQUESTS/S",
+    "BYTES/S",
+    "RUNNING",
+    "WATCHES",
+    "LEASES",
+    "STORED",
+    "DELAYED",
+    "REFUSED",
 ];
+
+/// The usage of one member. The JSON output has the fields in this order, which is alphabetical.
+#[derive(Serialize)]
+struct Report {
+    accounts: Vec<Row>,
+    endpoint: String,
+    /// The number of accounts that the member left out.
+    omitted: u64,
+}
+
+/// An [`Account`] with its rates. The fields are in alphabetical order too.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Row {
+    bytes: u64,
+    bytes_per_second: u64,
+    delayed: u64,
+    kind: String,
+    leases: u64,
+    /// By their names in the file of limits.
+    limits: BTreeMap<String, f64>,
+    name: String,
+    refused: u64,
+    requests: u64,
+    requests_per_second: u64,
+    running: u64,
+    /// `None` if its keys are not counted.
+    stored_bytes: Option<u64>,
+    watches: u64,
+}
 
 /// Prints the usage of each endpoint. Exits with 1 if one of them fails.
 pub fn start(client: &Client, json: bool) -> ExitCode {
@@ -43,7 +74,8 @@ pub fn start(client: &Client, json: bool) -> ExitCode {
         Ok(join_all(endpoints.map(|endpoint| measure(&members, endpoint))).await)
     });
 
-    let (mut reports, mut code) = (Vec::new(), ExitCode::SUCCESS);
+    let mut reports = Vec::new();
+    let mut code = ExitCode::SUCCESS;
     for report in measured.unwrap_or_else(|error| vec![Err(error)]) {
         match report {
             Ok(report) => reports.push(report),
@@ -53,8 +85,10 @@ pub fn start(client: &Client, json: bool) -> ExitCode {
             }
         }
     }
+
     let text = if json {
-        format!("{}\n", Value::from(reports))
+        // Numbers and strings always serialize.
+        serde_json::to_string(&reports).unwrap_or_default() + "\n"
     } else {
         reports.iter().map(to_table).collect::<Vec<_>>().join("\n")
     };
@@ -63,7 +97,7 @@ pub fn start(client: &Client, json: bool) -> ExitCode {
     code
 }
 
-async fn measure(members: &Members, endpoint: &str) -> anyhow::Result<Value> {
+async fn measure(members: &Members, endpoint: &str) -> anyhow::Result<Report> {
     let before = members.usage(endpoint).await?;
     let began = Instant::now();
     tokio::time::sleep(INTERVAL).await;
@@ -76,73 +110,98 @@ fn to_report(
     endpoint: &str,
     before: &UsageResponse,
     after: &UsageResponse,
-    took: Duration,
-) -> Value {
-    let earlier = before.accounts.iter();
-    let earlier: HashMap<_, _> = earlier.map(|of| ((&of.kind, &of.name), of)).collect();
-    let to_row = |of: &Account| {
+    elapsed: Duration,
+) -> Report {
+    let earlier_accounts: HashMap<_, _> = before
+        .accounts
+        .iter()
+        .map(|account| ((&account.kind, &account.name), account))
+        .collect();
+    let to_row = |account: &Account| {
+        let earlier = earlier_accounts
+            .get(&(&account.kind, &account.name))
+            .copied();
         let rate = |total: fn(&Account) -> u64| {
-            let earlier = earlier.get(&(&of.kind, &of.name)).map_or(0, |of| total(of));
-            (total(of).saturating_sub(earlier) as f64 / took.as_secs_f64()).round() as u64
+            let increase = total(account).saturating_sub(earlier.map_or(0, total));
+            (increase as f64 / elapsed.as_secs_f64()).round() as u64
         };
-        json!({
-            "kind": of.kind,
-            "name": of.name,
-            "requestsPerSecond": rate(|of| of.requests),
-            "bytesPerSecond": rate(|of| of.bytes),
-            "requests": of.requests,
-            "delayed": of.delayed,
-            "refused": of.refused,
-            "bytes": of.bytes,
-            "running": of.running,
-            "watches": of.watches,
-            "leases": of.leases,
-            "storedBytes": of.stored_bytes,
-            "limits": of.limits,
-        })
-    };
-    let mut rows: Vec<Value> = after.accounts.iter().map(to_row).collect();
-    rows.sort_by_key(|row| std::cmp::Reverse(row["requestsPerSecond"].as_u64()));
-    json!({"endpoint": endpoint, "accounts": rows, "omitted": after.omitted})
-}
-
-fn to_cell(account: &Value, field: &str, limit: &str) -> String {
-    let show = |value: &Value| match (value.as_f64(), value.as_str()) {
-        (Some(bytes), _) if field.to_lowercase().contains("bytes") => {
-            ByteSize(bytes as u64).to_string()
+        Row {
+            bytes: account.bytes,
+            bytes_per_second: rate(|account| account.bytes),
+            delayed: account.delayed,
+            kind: account.kind.clone(),
+            leases: account.leases,
+            limits: account.limits.clone().into_iter().collect(),
+            name: account.name.clone(),
+            refused: account.refused,
+            requests: account.requests,
+            requests_per_second: rate(|account| account.requests),
+            running: account.running,
+            stored_bytes: account.stored_bytes,
+            watches: account.watches,
         }
-        (Some(number), _) => number.to_string(),
-        // Clients choose their names, and a terminal obeys control characters.
-        (_, Some(text)) => text.escape_debug().to_string(),
-        _ => "-".to_owned(),
     };
-    match account["limits"].get(limit) {
-        Some(limit) => format!("{} of {}", show(&account[field]), show(limit)),
-        None => show(&account[field]),
+
+    let mut accounts: Vec<Row> = after.accounts.iter().map(to_row).collect();
+    accounts.sort_by_key(|row| Reverse(row.requests_per_second));
+    Report {
+        accounts,
+        endpoint: endpoint.to_owned(),
+        omitted: after.omitted,
     }
 }
 
-fn to_table(report: &Value) -> String {
-    let accounts = report["accounts"].as_array().into_iter().flatten();
-    let rows = accounts.map(|of| COLUMNS.map(|(_, field, limit)| to_cell(of, field, limit)));
-    let heading = COLUMNS.map(|(heading, ..)| heading.to_owned());
-    let rows: Vec<_> = std::iter::once(heading).chain(rows).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
-    let widths: [usize; COLUMNS.len()] = std::array::from_fn(|at| width(at).unwrap_or_default());
-    let mut text = format!("{}\n", report["endpoint"].as_str().unwrap_or_default());
+impl Row {
+    fn to_cells(&self) -> [String; HEADINGS.len()] {
+        let count = |used: u64, limit_name: &str| match self.limits.get(limit_name) {
+            Some(limit) => format!("{used} of {limit}"),
+            None => used.to_string(),
+        };
+        let size = |used: Option<u64>, limit_name: &str| {
+            let used = used.map_or("-".to_owned(), |bytes| ByteSize(bytes).to_string());
+            match self.limits.get(limit_name) {
+                Some(limit) => format!("{used} of {}", ByteSize(*limit as u64)),
+                None => used,
+            }
+        };
+
+        [
+            self.kind.escape_debug().to_string(),
+            // Clients choose their names, and a terminal obeys control characters.
+            self.name.escape_debug().to_string(),
+            count(self.requests_per_second, "requestsPerSecond"),
+            size(Some(self.bytes_per_second), "bytesPerSecond"),
+            count(self.running, "concurrentRequests"),
+            count(self.watches, "watches"),
+            count(self.leases, "leases"),
+            size(self.stored_bytes, "storedBytes"),
+            self.delayed.to_string(),
+            self.refused.to_string(),
+        ]
+    }
+}
+
+fn to_table(report: &Report) -> String {
+    let mut rows = vec![HEADINGS.map(str::to_owned)];
+    rows.extend(report.accounts.iter().map(Row::to_cells));
+    let widths: [usize; HEADINGS.len()] = std::array::from_fn(|column| {
+        rows.iter()
+            .map(|row| row[column].chars().count())
+            .max()
+            .unwrap_or_default()
+    });
+
+    let mut text = format!("{}\n", report.endpoint);
     for row in &rows {
-        let cells = row
+        let line: String = row
             .iter()
             .zip(widths)
-            .map(|(cell, width)| format!("{cell:width$}   "));
-        let _ = writeln!(text, "{}", cells.collect::<String>().trim_end());
+            .map(|(cell, width)| format!("{cell:width$}   "))
+            .collect();
+        let _ = writeln!(text, "{}", line.trim_end());
     }
-    if report["omitted"] != 0 {
-        let _ = writeln!(
-            text,
-            "and {} accounts with fewer requests",
-            report["omitted"]
-        );
+    if report.omitted != 0 {
+        let _ = writeln!(text, "and {} accounts with fewer requests", report.omitted);
     }
     text
 }

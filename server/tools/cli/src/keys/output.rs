@@ -55,113 +55,135 @@ impl Printer {
         })
     }
 
-    pub fn print_range(&self, r: &RangeResponse, values_only: bool) -> Result<(), CommandError> {
+    pub fn print_range(
+        &self,
+        response: &RangeResponse,
+        values_only: bool,
+    ) -> Result<(), CommandError> {
         print(|out| match self.format {
-            Format::Simple if values_only => {
-                r.kvs.iter().try_for_each(|kv| self.line(out, &kv.value))
-            }
-            Format::Simple => r.kvs.iter().try_for_each(|kv| self.lines(out, kv)),
+            Format::Simple if values_only => response
+                .kvs
+                .iter()
+                .try_for_each(|kv| self.write_line(out, &kv.value)),
+            Format::Simple => response
+                .kvs
+                .iter()
+                .try_for_each(|kv| self.write_key_and_value(out, kv)),
             Format::Fields => {
-                self.header_fields(out, r.header.as_ref())?;
-                r.kvs.iter().try_for_each(|kv| self.fields(out, "", kv))?;
-                writeln!(out, "\"More\" : {}\n\"Count\" : {}", r.more, r.count)
+                self.write_header_fields(out, response.header.as_ref())?;
+                response
+                    .kvs
+                    .iter()
+                    .try_for_each(|kv| self.write_kv_fields(out, "", kv))?;
+                writeln!(
+                    out,
+                    "\"More\" : {}\n\"Count\" : {}",
+                    response.more, response.count
+                )
             }
             Format::Json => {
                 let object = json_object([
-                    ("header", r.header.as_ref().map(header_json)),
-                    ("kvs", json_list(&r.kvs, kv_json)),
-                    ("more", unless_default(r.more)),
-                    ("count", unless_default(r.count)),
+                    ("header", response.header.as_ref().map(header_json)),
+                    ("kvs", json_list(&response.kvs, kv_json)),
+                    ("more", unless_default(response.more)),
+                    ("count", unless_default(response.count)),
                 ]);
                 writeln!(out, "{object}")
             }
-            Format::Protobuf => out.write_all(&r.encode_to_vec()),
+            Format::Protobuf => out.write_all(&response.encode_to_vec()),
         })
     }
 
-    pub fn print_put(&self, r: &PutResponse) -> Result<(), CommandError> {
-        let mut previous = r.prev_kv.iter();
+    pub fn print_put(&self, response: &PutResponse) -> Result<(), CommandError> {
+        let mut previous = response.prev_kv.iter();
         print(|out| match self.format {
             Format::Simple => {
                 writeln!(out, "OK")?;
-                previous.try_for_each(|kv| self.lines(out, kv))
+                previous.try_for_each(|kv| self.write_key_and_value(out, kv))
             }
             Format::Fields => {
-                self.header_fields(out, r.header.as_ref())?;
-                previous.try_for_each(|kv| self.fields(out, "Prev", kv))
+                self.write_header_fields(out, response.header.as_ref())?;
+                previous.try_for_each(|kv| self.write_kv_fields(out, "Prev", kv))
             }
             Format::Json => {
                 let object = json_object([
-                    ("header", r.header.as_ref().map(header_json)),
-                    ("prev_kv", r.prev_kv.as_ref().map(kv_json)),
+                    ("header", response.header.as_ref().map(header_json)),
+                    ("prev_kv", response.prev_kv.as_ref().map(kv_json)),
                 ]);
                 writeln!(out, "{object}")
             }
-            Format::Protobuf => out.write_all(&r.encode_to_vec()),
+            Format::Protobuf => out.write_all(&response.encode_to_vec()),
         })
     }
 
-    pub fn print_delete(&self, r: &DeleteRangeResponse) -> Result<(), CommandError> {
-        let mut previous = r.prev_kvs.iter();
+    pub fn print_delete(&self, response: &DeleteRangeResponse) -> Result<(), CommandError> {
+        let mut previous = response.prev_kvs.iter();
         print(|out| match self.format {
             Format::Simple => {
-                writeln!(out, "{}", r.deleted)?;
-                previous.try_for_each(|kv| self.lines(out, kv))
+                writeln!(out, "{}", response.deleted)?;
+                previous.try_for_each(|kv| self.write_key_and_value(out, kv))
             }
             Format::Fields => {
-                self.header_fields(out, r.header.as_ref())?;
-                writeln!(out, "\"Deleted\" : {}", r.deleted)?;
-                previous.try_for_each(|kv| self.fields(out, "Prev", kv))
+                self.write_header_fields(out, response.header.as_ref())?;
+                writeln!(out, "\"Deleted\" : {}", response.deleted)?;
+                previous.try_for_each(|kv| self.write_kv_fields(out, "Prev", kv))
             }
             Format::Json => {
                 let object = json_object([
-                    ("header", r.header.as_ref().map(header_json)),
-                    ("deleted", unless_default(r.deleted)),
-                    ("prev_kvs", json_list(&r.prev_kvs, kv_json)),
+                    ("header", response.header.as_ref().map(header_json)),
+                    ("deleted", unless_default(response.deleted)),
+                    ("prev_kvs", json_list(&response.prev_kvs, kv_json)),
                 ]);
                 writeln!(out, "{object}")
             }
-            Format::Protobuf => out.write_all(&r.encode_to_vec()),
+            Format::Protobuf => out.write_all(&response.encode_to_vec()),
         })
     }
 
-    pub fn print_watch(&self, r: &WatchResponse) -> Result<(), CommandError> {
-        let header = r.header.unwrap_or_default();
+    pub fn print_watch(&self, response: &WatchResponse) -> Result<(), CommandError> {
+        let header = response.header.unwrap_or_default();
         print(|out| {
-            if r.events.is_empty() && !r.canceled {
+            if response.events.is_empty() && !response.canceled {
                 writeln!(out, "progress notify: {}", header.revision)?;
             }
 
             match self.format {
-                Format::Simple => r.events.iter().try_for_each(|event| {
+                Format::Simple => response.events.iter().try_for_each(|event| {
                     writeln!(out, "{}", event_type(event))?;
                     let mut kvs = event.prev_kv.iter().chain(&event.kv);
-                    kvs.try_for_each(|kv| self.lines(out, kv))
+                    kvs.try_for_each(|kv| self.write_key_and_value(out, kv))
                 }),
                 Format::Fields => {
-                    self.header_fields(out, Some(&header))?;
-                    r.events
+                    self.write_header_fields(out, Some(&header))?;
+                    response
+                        .events
                         .iter()
-                        .try_for_each(|event| self.event_fields(out, event))
+                        .try_for_each(|event| self.write_event_fields(out, event))
                 }
                 Format::Json => {
-                    let events = json_list(&r.events, event_json);
+                    let events = json_list(&response.events, event_json);
                     let object = json_object([
                         ("Header", Some(header_json(&header))),
                         ("Events", events.or(Some("null".to_owned()))),
-                        ("CompactRevision", Some(r.compact_revision.to_string())),
-                        ("Canceled", Some(r.canceled.to_string())),
-                        ("Created", Some(r.created.to_string())),
-                        ("CancelReason", serde_json::to_string(&r.cancel_reason).ok()),
+                        (
+                            "CompactRevision",
+                            Some(response.compact_revision.to_string()),
+                        ),
+                        ("Canceled", Some(response.canceled.to_string())),
+                        ("Created", Some(response.created.to_string())),
+                        (
+                            "CancelReason",
+                            serde_json::to_string(&response.cancel_reason).ok(),
+                        ),
                     ]);
                     writeln!(out, "{object}")
                 }
                 Format::Protobuf => {
                     let shown = WatchResponse {
                         header: Some(header),
-                        events: r.events.clone(),
-                        compact_revision: r.compact_revision,
-                        canceled: r.canceled,
+                        events: response.events.clone(),
+                        compact_revision: response.compact_revision,
+                        canceled: response.canceled,
                         ..WatchResponse::default()
                     };
                     out.write_all(&shown.encode_to_vec())
@@ -170,12 +192,12 @@ impl Printer {
         })
     }
 
-    fn lines(&self, out: &mut dyn Write, kv: &KeyValue) -> io::Result<()> {
-        self.line(out, &kv.key)?;
-        self.line(out, &kv.value)
+    fn write_key_and_value(&self, out: &mut dyn Write, kv: &KeyValue) -> io::Result<()> {
+        self.write_line(out, &kv.key)?;
+        self.write_line(out, &kv.value)
     }
 
-    fn line(&self, out: &mut dyn Write, bytes: &[u8]) -> io::Result<()> {
+    fn write_line(&self, out: &mut dyn Write, bytes: &[u8]) -> io::Result<()> {
         if self.hex {
             bytes
                 .iter()
@@ -189,7 +211,7 @@ impl Printer {
         writeln!(out)
     }
 
-    fn header_fields(
+    fn write_header_fields(
         &self,
         out: &mut dyn Write,
         header: Option<&ResponseHeader>,
@@ -211,15 +233,18 @@ impl Printer {
         writeln!(out, "\"RaftTerm\" : {}", header.raft_term)
     }
 
-    fn event_fields(&self, out: &mut dyn Write, event: &Event) -> io::Result<()> {
+    fn write_event_fields(&self, out: &mut dyn Write, event: &Event) -> io::Result<()> {
         writeln!(out, "\"Type\" : {}", event_type(event))?;
         if let Some(previous) = &event.prev_kv {
-            self.fields(out, "Prev", previous)?;
+            self.write_kv_fields(out, "Prev", previous)?;
         }
-        event.kv.iter().try_for_each(|kv| self.fields(out, "", kv))
+        event
+            .kv
+            .iter()
+            .try_for_each(|kv| self.write_kv_fields(out, "", kv))
     }
 
-    fn fields(&self, out: &mut dyn Write, prefix: &str, kv: &KeyValue) -> io::Result<()> {
+    fn write_kv_fields(&self, out: &mut dyn Write, prefix: &str, kv: &KeyValue) -> io::Result<()> {
         let lease = if self.hex {
             format!("{:016x}", kv.lease)
         } else {
@@ -260,9 +285,18 @@ pub(super) fn event_type(event: &Event) -> &'static str {
 
 /// Bytes in double quotes, as Go's `%q` has them.
 pub(super) fn quote(bytes: &[u8]) -> String {
-    // Rust and Go call the same characters printable. Rust also escapes a single quote, and an accent that begins a text.
-    let is_plain = |c: char| c == '\'' || format!("a{c}").escape_debug().count() == 2;
-    format!("\"{}\"", escape(bytes, is_plain))
+    format!("\"{}\"", escape(bytes, is_plain_in_quotes))
+}
+
+/// Whether Go's `%q` leaves a character as it is.
+fn is_plain_in_quotes(c: char) -> bool {
+    if c.is_ascii() {
+        return !c.is_ascii_control() && c != '"' && c != '\\';
+    }
+    // Rust and Go call the same characters printable, but Rust escapes an accent that begins a text. So a letter goes first.
+    let mut buffer = [b'a'; 5];
+    let length = 1 + c.encode_utf8(&mut buffer[1..]).len();
+    str::from_utf8(&buffer[..length]).is_ok_and(|text| text.escape_debug().count() == 2)
 }
 
 /// Replaces invalid UTF-8, and each character that is not plain, by Go's escape sequence.
@@ -272,8 +306,9 @@ fn escape(bytes: &[u8], is_plain: impl Fn(char) -> bool) -> String {
         for c in chunk.valid().chars() {
             // Writing to a string cannot fail.
             let _ = match c {
-                c if c.is_ascii_alphanumeric() || is_plain(c) => text.write_char(c),
+                c if is_plain(c) => text.write_char(c),
                 '"' | '\\' => write!(text, "\\{c}"),
+                // The bytes 7 to 13 have a letter: \a, \b, \t, \n, \v, \f and \r.
                 '\x07'..='\r' => write!(text, "\\{}", char::from(b"abtnvfr"[c as usize - 7])),
                 '\0'..='\x7f' => write!(text, "\\x{:02x}", c as u32),
                 '\u{80}'..='\u{ffff}' => write!(text, "\\u{:04x}", c as u32),
@@ -342,6 +377,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn quote_escapes_as_go_does() {
+        for (text, expected) in [
+            ("/a b-c'~", "\"/a b-c'~\""),
+            ("\"\\\n\0\x7f", r#""\"\\\n\x00\x7f""#),
+            // A letter, a combining accent and an emoji are printable.
+            ("é\u{301}\u{1f600}", "\"é\u{301}\u{1f600}\""),
+            ("\u{200b}", r#""\u200b""#),
+        ] {
+            assert_eq!(quote(text.as_bytes()), expected);
+        }
+    }
+
+    #[test]
     fn terminal_output_has_no_control_characters() {
         let printer = Printer {
             format: Format::Simple,
@@ -349,7 +397,7 @@ mod tests {
             is_terminal: true,
         };
         let mut out = Vec::new();
-        let written = printer.line(&mut out, b"\"\xc3\xa9\"\t\x1b[2J\r\xc2\x9b\xff\n");
+        let written = printer.write_line(&mut out, b"\"\xc3\xa9\"\t\x1b[2J\r\xc2\x9b\xff\n");
         assert!(written.is_ok());
         assert_eq!(out, "\"é\"\t\\x1b[2J\\r\\u009b\\xff\n\n".as_bytes());
     }

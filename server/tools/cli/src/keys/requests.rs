@@ -1,4 +1,5 @@
-//! Turns arguments and flags into requests. Where etcdctl refuses them too, message and exit code are the same.
+//! Turns arguments and flags into requests. Where etcdctl refuses them too, the exit code is the same, and for most
+//! refusals also the message.
 
 use std::io::{self, Read};
 
@@ -17,9 +18,9 @@ use proto::{
 use super::output::quote;
 
 /// As a key it is the first one. As the end of a range it means that there is no end.
-const ZERO: Bytes = Bytes::from_static(&[0]);
+const NUL_KEY: Bytes = Bytes::from_static(&[0]);
 
-fn bad_arguments<T>(problem: impl Into<String>) -> Result<T, CommandError> {
+pub(super) fn bad_arguments<T>(problem: impl Into<String>) -> Result<T, CommandError> {
     Err(CommandError::new(BAD_ARGUMENTS, problem.into()))
 }
 
@@ -45,9 +46,9 @@ fn key_range(
             "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
         ),
         [key, end] => Ok((key.clone(), end.clone())),
-        [key] if key.is_empty() && (prefix || from_key) => Ok((ZERO, ZERO)),
+        [key] if key.is_empty() && (prefix || from_key) => Ok((NUL_KEY, NUL_KEY)),
         [key] if prefix => Ok((key.clone(), range_end(key).into())),
-        [key] if from_key => Ok((key.clone(), ZERO)),
+        [key] if from_key => Ok((key.clone(), NUL_KEY)),
         [key] => Ok((key.clone(), Bytes::new())),
     }
 }
@@ -127,10 +128,10 @@ pub(super) fn put(words: &[Bytes], flags: &PutFlags) -> Result<PutRequest, Comma
         }
         [key] => (key, read_value()?),
         [key, value] => (key, value.clone()),
-        [_, _, more, ..] => {
+        [_, _, extra, ..] => {
             return bad_arguments(format!(
                 "unexpected argument {}: put a value with spaces in quotes",
-                quote(more)
+                quote(extra)
             ));
         }
     };

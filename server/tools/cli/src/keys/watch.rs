@@ -18,19 +18,18 @@ use proto::etcdserverpb::{
 use tonic::{Code, Request, Status, Streaming, metadata::MetadataValue, transport::Channel};
 
 use super::{
-    as_typed, connect,
+    connect, original_bytes,
     output::{Printer, event_type, quote},
-    refusal, requests,
+    refusal_error, requests,
 };
 
 /// The pause before a watch is created again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
-/// A member says this in a response, and not by the status of the call.
-const EXPIRED_TOKEN: &str = "invalid auth token";
+/// The metadata with which a call fails at a member that has no leader.
+const HAS_LEADER: &str = "hasleader";
 
 /// Why a watch at one member ended.
-enum End {
+enum WatchEnd {
     /// The call failed.
     Failed(Status),
     /// The command ends.
@@ -55,7 +54,7 @@ pub(super) async fn run(
     let mut watcher = Watcher {
         create: requests::watch(words, flags)?,
         printer,
-        program: as_typed(flags.program.as_deref().unwrap_or_default()),
+        program: original_bytes(flags.program.as_deref().unwrap_or_default()),
     };
     let members = connect(client)?;
 
@@ -64,9 +63,11 @@ pub(super) async fn run(
         let warning = match members.reach(client.command_timeout).await {
             Err(error) => format_error(&error),
             Ok(member) => match watcher.follow(&members, member).await {
-                End::Fatal(error) => return Err(error),
-                End::Failed(status) if is_temporary(&status) => describe_status(member, &status),
-                End::Failed(status) => return Err(refusal(&status)),
+                WatchEnd::Fatal(error) => return Err(error),
+                WatchEnd::Failed(status) if is_temporary(&status) => {
+                    describe_status(member, &status)
+                }
+                WatchEnd::Failed(status) => return Err(refusal_error(&status)),
             },
         };
         if warning != last_warning {
@@ -97,12 +98,16 @@ async fn open(
     // A member that is cut off from the others would keep the watch open, and send nothing.
     request
         .metadata_mut()
-        .insert("hasleader", MetadataValue::from_static("true"));
+        .insert(HAS_LEADER, MetadataValue::from_static("true"));
 
     let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let mut responses = client.watch(request).await?.into_inner();
     let created = next_response(&mut responses).await?;
-    if created.cancel_reason.contains(EXPIRED_TOKEN) {
+    // A member reports an expired token in a response, and not by the status of the call.
+    if created
+        .cancel_reason
+        .contains(state::Error::InvalidAuthToken.text())
+    {
         return Err(Status::unauthenticated(created.cancel_reason));
     }
     Ok((created, responses))
@@ -131,17 +136,17 @@ fn revision_of(response: &WatchResponse) -> i64 {
 
 impl Watcher<'_> {
     /// Prints the events from one member.
-    async fn follow(&mut self, members: &Members, member: &Member) -> End {
+    async fn follow(&mut self, members: &Members, member: &Member) -> WatchEnd {
         let (created, mut responses) = match members.send(member, &self.create, open).await {
             Ok(opened) => opened,
-            Err(status) => return End::Failed(status),
+            Err(status) => return WatchEnd::Failed(status),
         };
         if created.canceled {
             let refused = WatchResponse {
                 canceled: true,
                 ..WatchResponse::default()
             };
-            return End::Fatal(self.report_cancellation(&refused, &created.cancel_reason));
+            return WatchEnd::Fatal(self.report_cancellation(&refused, &created.cancel_reason));
         }
         if self.create.start_revision == 0 {
             self.create.start_revision = revision_of(&created) + 1;
@@ -150,17 +155,17 @@ impl Watcher<'_> {
         loop {
             let response = match next_response(&mut responses).await {
                 Ok(response) => response,
-                Err(status) => return End::Failed(status),
+                Err(status) => return WatchEnd::Failed(status),
             };
-            if let Err(error) = self.pass_on(&response) {
-                return End::Fatal(error);
+            if let Err(error) = self.handle_response(&response) {
+                return WatchEnd::Fatal(error);
             }
         }
     }
 
-    fn pass_on(&mut self, response: &WatchResponse) -> Result<(), CommandError> {
+    fn handle_response(&mut self, response: &WatchResponse) -> Result<(), CommandError> {
         if response.compact_revision > 0 {
-            return Err(self.report_cancellation(response, COMPACTED));
+            return Err(self.report_cancellation(response, state::Error::Compacted.text()));
         }
         if response.canceled {
             return Err(self.report_cancellation(response, &response.cancel_reason));
