@@ -25,8 +25,9 @@ pub fn main() -> ExitCode {
     // Variables that are not UTF-8 cannot be ours.
     let env = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let args = std::env::args_os().skip(1);
-    let args = args.map(|arg| arg.to_string_lossy().into_owned());
+    let args = std::env::args_os()
+        .skip(1)
+        .map(|arg| arg.to_string_lossy().into_owned());
     match config::parse(args, env, |path| std::fs::read(path)) {
         Ok(Command::Version) => {
             print!("{}", version());

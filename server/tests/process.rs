@@ -4,14 +4,14 @@
 
 use std::process::{Command, Output};
 
-fn cairn(arguments: &[&str]) -> Output {
+fn run_cairn(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_cairn"));
     command.args(arguments).env_clear().output().unwrap()
 }
 
 #[test]
-fn the_version_is_etcds_on_the_first_line_and_ours_on_the_last() {
-    let output = cairn(&["--version"]);
+fn version_shows_etcd_first_and_cairn_last() {
+    let output = run_cairn(&["--version"]);
     assert!(output.status.success());
     let text = String::from_utf8(output.stdout).unwrap();
     assert_eq!(text.lines().next(), Some("etcd Version: 3.7.3"));
@@ -20,16 +20,20 @@ fn the_version_is_etcds_on_the_first_line_and_ours_on_the_last() {
 }
 
 #[test]
-fn help_says_what_every_flag_is_for() {
-    let output = cairn(&["--help"]);
+fn help_describes_every_flag() {
+    let output = run_cairn(&["--help"]);
     assert!(output.status.success());
     let text = String::from_utf8(output.stdout).unwrap();
     let lines: Vec<&str> = text.lines().collect();
-    let flags = lines.windows(2).filter(|two| two[0].starts_with("  --"));
-    let about: Vec<&str> = flags.map(|two| two[1]).collect();
-    assert!(about.len() > 113, "{text}");
-    for about in about {
-        assert!(about.starts_with("    ") && about.ends_with('.'), "{about}");
+    // Each flag is followed by a line that describes it.
+    let flags = lines.windows(2).filter(|pair| pair[0].starts_with("  --"));
+    let descriptions: Vec<&str> = flags.map(|pair| pair[1]).collect();
+    assert!(descriptions.len() > 113, "{text}");
+    for description in descriptions {
+        assert!(
+            description.starts_with("    ") && description.ends_with('.'),
+            "{description}"
+        );
     }
     for flag in ["--name", "--listen-client-urls", "--unsafe-no-fsync"] {
         assert!(text.contains(flag), "{flag}");
@@ -37,38 +41,40 @@ fn help_says_what_every_flag_is_for() {
 }
 
 #[test]
-fn what_cannot_start_says_why_and_leaves_nothing() {
+fn failed_start_explains_and_creates_no_data() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
     let data_dir = format!("--data-dir={}", data.display());
-    let check = |more: &[&str], code: i32, expected: &str| {
+    let assert_fails = |flags: &[&str], exit_code: i32, expected: &str| {
         let mut arguments = vec![data_dir.as_str()];
-        arguments.extend(more);
-        let output = cairn(&arguments);
+        arguments.extend(flags);
+        let output = run_cairn(&arguments);
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(code), "{more:?}: {text}");
-        assert!(text.contains(expected), "{more:?}: {text}");
-        assert!(!data.exists(), "{more:?} made the data directory");
+        assert_eq!(output.status.code(), Some(exit_code), "{flags:?}: {text}");
+        assert!(text.contains(expected), "{flags:?}: {text}");
+        assert!(!data.exists(), "{flags:?} made the data directory");
     };
-    check(
+
+    assert_fails(
         &["--nonsense"],
         2,
         "flag provided but not defined: -nonsense",
     );
-    check(
+    assert_fails(
         &["--election-timeout=100"],
         1,
         "should be at least as 5 times",
     );
-    check(&["--discovery-proxy=http://a:1"], 2, "was removed with");
-    check(
+    assert_fails(&["--discovery-proxy=http://a:1"], 2, "was removed with");
+    assert_fails(
         &["--listen-peer-urls=https://127.0.0.1:1"],
         1,
         "KeyFile and CertFile are not presented",
     );
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}", taken.local_addr().unwrap());
-    check(
+
+    let occupied_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", occupied_port.local_addr().unwrap());
+    assert_fails(
         &[
             &format!("--listen-client-urls={url}"),
             &format!("--advertise-client-urls={url}"),
@@ -79,12 +85,12 @@ fn what_cannot_start_says_why_and_leaves_nothing() {
 }
 
 #[test]
-fn data_that_is_not_ours_is_refused_unchanged() {
+fn invalid_database_is_refused_unchanged() {
     let folder = tempfile::tempdir().unwrap();
     let snap = folder.path().join("member/snap");
     std::fs::create_dir_all(&snap).unwrap();
     std::fs::write(snap.join("db"), b"etcd's").unwrap();
-    let output = cairn(&[
+    let output = run_cairn(&[
         &format!("--data-dir={}", folder.path().display()),
         "--listen-client-urls=http://127.0.0.1:0",
         "--advertise-client-urls=http://127.0.0.1:1",

@@ -37,7 +37,7 @@ impl Clocks {
 
     /// By how much the cluster's time is ahead of this machine's, unless they agree.
     pub fn skew(&self) -> Option<i64> {
-        Some(self.median()).filter(|offset| !agree(*offset, 0))
+        Some(self.median()).filter(|offset| !is_within_skew(*offset, 0))
     }
 
     /// The offset of the cluster's time. This machine decides between two members.
@@ -51,17 +51,19 @@ impl Clocks {
     }
 
     fn offset_of(&self, endpoint: &str) -> Option<i64> {
-        let found = self.0.iter().find(|(of, _)| of.endpoint == endpoint);
-        found.map(|(_, offset)| *offset)
+        self.0
+            .iter()
+            .find(|(member, _)| member.endpoint == endpoint)
+            .map(|(_, offset)| *offset)
     }
 }
 
-fn agree(one: i64, other: i64) -> bool {
+fn is_within_skew(one: i64, other: i64) -> bool {
     one.abs_diff(other) <= MAX_SKEW_MS.unsigned_abs()
 }
 
 /// The milliseconds without a record between two moments, or by which the clock went back.
-fn distance(last: &Moment, next: &Moment) -> i64 {
+fn gap_ms(last: &Moment, next: &Moment) -> i64 {
     let forward = next.since.saturating_sub(last.until);
     forward.max(last.until.saturating_sub(next.until)).max(0)
 }
@@ -90,63 +92,75 @@ impl Timekeeper {
     }
 
     /// Returns the journal of another member, if that one has better times than `next` of the member at `endpoint`.
-    pub async fn find_better(
+    pub async fn find_better_journal(
         &mut self,
         endpoint: &str,
         pending: &Pending,
         next: &Moment,
     ) -> Option<JournalStream> {
         let last = pending.last_moment();
-        let own = last.map_or(0, |last| distance(&last, next));
-        let is_break = own > RESOLUTION_MS && self.compared_after != last;
+        let own_gap = last.map_or(0, |last| gap_ms(&last, next));
+        let has_new_gap = own_gap > RESOLUTION_MS && self.compared_after != last;
         // Also false while old entries are read.
-        let is_on_time = agree(next.until, now());
+        let is_on_time = is_within_skew(next.until, now());
         if is_on_time {
             self.compared_at = None;
             self.report_skew(endpoint, None);
         }
-        let is_recent = |at: Instant| at.elapsed() < COMPARE_EVERY;
-        if !is_break && (is_on_time || self.compared_at.is_some_and(is_recent)) {
+        let is_recent = |time: Instant| time.elapsed() < COMPARE_EVERY;
+        if !has_new_gap && (is_on_time || self.compared_at.is_some_and(is_recent)) {
             return None;
         }
 
         let clocks = Clocks::read(&self.members).await;
         (self.compared_after, self.compared_at) = (last, Some(Instant::now()));
-        let (median, offset) = (clocks.median(), clocks.offset_of(endpoint));
-        let is_wrong = offset.is_some_and(|offset| !agree(offset, median));
-        if is_break || is_wrong {
-            let others = clocks.0.iter();
-            let others = others.filter(|(of, at)| of.endpoint != endpoint && agree(*at, median));
-            let measured = others.map(async |(member, _)| {
-                let measured = self.measure(member, pending.timed, last);
-                Some((timeout(PROBE_TIMEOUT, measured).await.ok()??, member))
+        let median = clocks.median();
+        let offset = clocks.offset_of(endpoint);
+        let is_clock_wrong = offset.is_some_and(|offset| !is_within_skew(offset, median));
+        if has_new_gap || is_clock_wrong {
+            let others = clocks.0.iter().filter(|(member, offset)| {
+                member.endpoint != endpoint && is_within_skew(*offset, median)
             });
-            let measured = join_all(measured).await.into_iter().flatten();
-            if let Some((best, member)) = measured.min_by_key(|(distance, _)| *distance)
-                && (is_wrong || best <= RESOLUTION_MS.max(own - RESOLUTION_MS))
-                && let Ok(better) = (self.members)
+            let measurements = others.map(async |(member, _)| {
+                let gap = self.measure_gap(member, pending.timed, last);
+                Some((timeout(PROBE_TIMEOUT, gap).await.ok()??, member))
+            });
+            let gaps = join_all(measurements).await.into_iter().flatten();
+            if let Some((best_gap, member)) = gaps.min_by_key(|(gap, _)| *gap)
+                && (is_clock_wrong || best_gap <= RESOLUTION_MS.max(own_gap - RESOLUTION_MS))
+                && let Ok(better) = self
+                    .members
                     .open_journal_at(member, Some(pending.timed))
                     .await
             {
                 return Some(better);
             }
         }
-        self.report_skew(endpoint, offset.filter(|offset| !agree(*offset, 0)));
+        self.report_skew(
+            endpoint,
+            offset.filter(|offset| !is_within_skew(*offset, 0)),
+        );
         None
     }
 
-    /// The distance from `last` to the next moment of a member. `timed` is the entry of `last`.
-    async fn measure(&self, member: &Member, timed: Position, last: Option<Moment>) -> Option<i64> {
+    /// The gap from `last` to the next moment of a member. `timed` is the entry of `last`.
+    async fn measure_gap(
+        &self,
+        member: &Member,
+        timed: Position,
+        last: Option<Moment>,
+    ) -> Option<i64> {
         let Some(last) = last else {
             return Some(0);
         };
         let opened = self.members.open_journal_at(member, Some(timed)).await;
-        let mut following = opened.ok()?;
+        let mut journal = opened.ok()?;
         loop {
-            let moments = following.next().await.ok()?.moments;
-            let is_later = |of: &&Moment| (of.index, of.until) > (last.index, last.until);
+            let moments = journal.next().await.ok()?.moments;
+            let is_later =
+                |moment: &&Moment| (moment.index, moment.until) > (last.index, last.until);
             if let Some(next) = moments.iter().find(is_later) {
-                return Some(distance(&last, next));
+                return Some(gap_ms(&last, next));
             }
         }
     }

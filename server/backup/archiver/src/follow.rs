@@ -59,7 +59,7 @@ pub(super) struct Follower {
     upload: Option<BoxFuture<'static, LogName>>,
     timekeeper: Timekeeper,
     /// The last moment that the current journal has sent.
-    received: Option<Moment>,
+    last_received: Option<Moment>,
     /// Whether that journal has sent a new moment since its first one. Only then its member has a quorum.
     is_live: bool,
 }
@@ -81,10 +81,10 @@ impl Follower {
             archived: watch::Sender::new(ArchivePosition::at(resumed.history, resumed.tip.last)),
             pending: Pending::after(resumed.tip, resumed.moment),
             upload: None,
-            received: None,
+            last_received: None,
             is_live: false,
         };
-        Ok((follower, resumed.following))
+        Ok((follower, resumed.journal))
     }
 
     pub fn subscribe(&self) -> watch::Receiver<ArchivePosition> {
@@ -92,21 +92,23 @@ impl Follower {
     }
 
     /// Archives the journal until a permanent error occurs.
-    pub async fn archive_journal(&mut self, mut following: JournalStream) -> anyhow::Result<()> {
+    pub async fn archive_journal(&mut self, mut journal: JournalStream) -> anyhow::Result<()> {
         loop {
             info!(
-                endpoint = following.endpoint,
+                endpoint = journal.endpoint,
                 index = self.pending.tip.last.index,
                 "following the journal"
             );
-            (self.received, self.is_live) = (None, false);
-            let (members, endpoint) = (self.members.clone(), following.endpoint.clone());
+            (self.last_received, self.is_live) = (None, false);
+            let members = self.members.clone();
+            let endpoint = journal.endpoint.clone();
             let ended = tokio::select! {
-                ended = self.read(&mut following) => ended,
+                ended = self.read(&mut journal) => ended,
                 error = members.wait_until_stale(&endpoint) => Err(error),
             };
-            drop(following);
-            following = match ended {
+            drop(journal);
+
+            journal = match ended {
                 Ok(better) => {
                     info!(endpoint, "another member has better times");
                     better
@@ -127,15 +129,15 @@ impl Follower {
     }
 
     /// Reads a journal until it fails, or another one has better times.
-    async fn read(&mut self, following: &mut JournalStream) -> anyhow::Result<JournalStream> {
+    async fn read(&mut self, journal: &mut JournalStream) -> anyhow::Result<JournalStream> {
         loop {
-            let due = self.pending.deadline().filter(|_| self.upload.is_none());
+            let upload_deadline = self.pending.deadline().filter(|_| self.upload.is_none());
             tokio::select! {
                 biased;
                 Some(name) = OptionFuture::from(self.upload.as_mut()) => self.end_upload(&name),
-                Some(()) = OptionFuture::from(due.map(sleep_until)) => self.begin_upload(),
-                response = following.next(), if !self.pending.is_full() => {
-                    if let Some(better) = self.append(&following.endpoint, response?).await? {
+                Some(()) = OptionFuture::from(upload_deadline.map(sleep_until)) => self.begin_upload(),
+                response = journal.next(), if !self.pending.is_full() => {
+                    if let Some(better) = self.append(&journal.endpoint, response?).await? {
                         return Ok(better);
                     }
                 }
@@ -153,7 +155,7 @@ impl Follower {
         for moment in response.moments {
             self.status.lock().member_clock = Some(moment.until);
             // Each response repeats the last moment, and each journal begins with one that may be archived already.
-            let previous = self.received.replace(moment);
+            let previous = self.last_received.replace(moment);
             let is_known = |last: Moment| match previous {
                 Some(_) => moment.index < last.index,
                 None => (moment.index, moment.until) <= (last.index, last.until),
@@ -161,26 +163,28 @@ impl Follower {
             if previous == Some(moment) || self.pending.last_moment().is_some_and(is_known) {
                 continue;
             }
-            let better = self
+
+            if let Some(better) = self
                 .timekeeper
-                .find_better(endpoint, &self.pending, &moment);
-            if let Some(better) = better.await {
+                .find_better_journal(endpoint, &self.pending, &moment)
+                .await
+            {
                 return Ok(Some(better));
             }
-            self.pending.note(moment);
+            self.pending.add_moment(moment);
 
             if previous.is_some() {
                 self.is_live = true;
                 self.status.clear(Reason::ClusterUnreachable);
                 if self.upload.is_none() {
-                    self.note_complete();
+                    self.record_caught_up();
                 }
             }
         }
         Ok(None)
     }
 
-    fn note_complete(&self) {
+    fn record_caught_up(&self) {
         self.status.lock().complete_at = self.pending.since.unwrap_or_else(Instant::now);
     }
 
@@ -188,11 +192,11 @@ impl Follower {
     async fn reopen(&mut self) -> anyhow::Result<JournalStream> {
         for failures in 1.. {
             match self.pending.tip.open_journal(&self.members).await {
-                Ok(following)
-                    if format!("{:x}", following.opened.cluster_id)
+                Ok(journal)
+                    if format!("{:x}", journal.opened.cluster_id)
                         == self.archived.borrow().history.cluster_id =>
                 {
-                    return Ok(following);
+                    return Ok(journal);
                 }
                 Err(error @ FollowError::Failed(_)) => self.status.report_failure(
                     Reason::ClusterUnreachable,
@@ -202,6 +206,7 @@ impl Follower {
             }
             sleep(backoff(failures, MAX_BACKOFF)).await;
         }
+
         let resumed = find_history(&self.archive, &self.members, &self.status).await?;
         self.pending = Pending::after(resumed.tip, resumed.moment);
         // In this order: a survey that began earlier must not report the old range again.
@@ -210,7 +215,7 @@ impl Follower {
             resumed.tip.last,
         ));
         report_history(&self.status, &resumed);
-        Ok(resumed.following)
+        Ok(resumed.journal)
     }
 
     /// Archives all entries that were read, however long the store takes.
@@ -229,7 +234,8 @@ impl Follower {
 
     fn begin_upload(&mut self) {
         let (name, object) = self.pending.cut_object(self.archive.is_sealed());
-        let (archive, status) = (self.archive.clone(), self.status.clone());
+        let archive = self.archive.clone();
+        let status = self.status.clone();
         let history = self.archived.borrow().history.id;
         let upload = async move {
             let mut failures = 0;
@@ -255,7 +261,8 @@ impl Follower {
                 archived.timed_since = timed_since;
             }
         });
-        self.note_complete();
+        self.record_caught_up();
+
         let mut state = self.status.lock();
         state.log_objects += 1;
         let report = &mut state.report;
@@ -275,16 +282,16 @@ async fn find_history(
     status: &Status,
 ) -> anyhow::Result<ResumedHistory> {
     let mut failures = 0;
-    let continued = loop {
+    let resumed = loop {
         let error = match history::find(archive, members).await {
-            Ok(continued) => break continued,
+            Ok(resumed) => break resumed,
             Err(error) => error,
         };
         let reason = match &error {
             history::Error::Archive(error) if error.is_transient() => Reason::StoreFailing,
             // An archiver that exits would show only as a crash loop.
             history::Error::Archive(archive::Error::Unencrypted(_)) => Reason::StoreFailing,
-            history::Error::Members(FollowError::Failed(_) | FollowError::Gone) => {
+            history::Error::Members(FollowError::Failed(_) | FollowError::Truncated) => {
                 Reason::ClusterUnreachable
             }
             _ => return Err(error.into()),
@@ -294,23 +301,23 @@ async fn find_history(
         sleep(backoff(failures, MAX_BACKOFF)).await;
     };
     status.clear(Reason::StoreFailing);
-    Ok(continued)
+    Ok(resumed)
 }
 
 /// Reports the history that is continued. Nothing counts as recoverable until it is listed.
-fn report_history(status: &Status, continued: &ResumedHistory) {
+fn report_history(status: &Status, resumed: &ResumedHistory) {
     let mut state = status.lock();
-    state.report.history = continued.history.id.to_string();
+    state.report.history = resumed.history.id.to_string();
     state
         .report
         .cluster_id
-        .clone_from(&continued.history.cluster_id);
+        .clone_from(&resumed.history.cluster_id);
     (state.report.recoverable_from, state.report.recoverable_to) = (None, None);
-    if let Some(last) = continued.gap_after {
+    if let Some(last) = resumed.gap_after {
         warn!(
             last,
             "entries are missing in the archive: no member has them any more. A new base follows"
         );
-        state.gaps += 1;
+        state.gaps_total += 1;
     }
 }

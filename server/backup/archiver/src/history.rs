@@ -48,7 +48,7 @@ fn has_data(entry: &Position) -> bool {
 /// A history, and the journal from where it continues.
 pub(super) struct ResumedHistory {
     pub history: History,
-    pub following: JournalStream,
+    pub journal: JournalStream,
     pub tip: Tip,
     /// The last archived moment, if the journal continues it.
     pub moment: Option<Moment>,
@@ -70,7 +70,9 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Resumed
     archive.check_encryption().await?;
     let newest = members.open_journal(None).await?;
     let cluster_id = format!("{:x}", newest.opened.cluster_id);
-    let (mut gaps, mut parent) = (Vec::new(), None);
+
+    let mut after_gap = Vec::new();
+    let mut parent = None;
     for history in continuable_histories(archive, &cluster_id).await? {
         // Damaged objects at the end are written again, if a member still has their entries.
         let listing = archive.list(history.clone()).await?.intact();
@@ -78,24 +80,28 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Resumed
         let Some((tip, moment)) = end.filter(|(tip, _)| tip.anchor.is_some()) else {
             continue;
         };
+
         let last = tip.last;
         // No entry can be compared after a gap. But terms and revisions of one cluster never go back.
         let revisions = newest.opening_moment().zip(moment);
         let may_continue = newest.after.term >= last.term
-            && revisions.is_none_or(|(now, then)| now.revision >= then.revision);
+            && revisions.is_none_or(|(current, archived)| current.revision >= archived.revision);
+
         match open_after(members, &listing, tip).await {
-            Ok(following) => {
+            Ok(journal) => {
                 info!(history = %history.id, index = last.index, "continuing the archive");
                 return Ok(ResumedHistory {
                     history,
-                    following,
+                    journal,
                     tip,
                     moment,
                     gap_after: None,
                 });
             }
-            Err(FollowError::Gone) if may_continue => gaps.push((history, Some(last.index))),
-            Err(FollowError::OtherHistory | FollowError::Gone) => {
+            Err(FollowError::Truncated) if may_continue => {
+                after_gap.push((history, Some(last.index)))
+            }
+            Err(FollowError::OtherHistory | FollowError::Truncated) => {
                 parent.get_or_insert(Parent {
                     history: history.id,
                     index: last.index,
@@ -104,7 +110,9 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Resumed
             Err(error) => return Err(error.into()),
         }
     }
-    let (history, gap_after) = match (gaps.pop(), gaps.is_empty() && parent.is_none()) {
+
+    // After a gap, a history continues only if it is the only candidate. Otherwise a new one begins.
+    let (history, gap_after) = match (after_gap.pop(), after_gap.is_empty() && parent.is_none()) {
         (Some(only), true) => only,
         _ => (
             create(archive, cluster_id, parent, Some(newest.after)).await?,
@@ -115,7 +123,7 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Resumed
         history,
         tip: Tip::at(newest.after),
         moment: None,
-        following: newest,
+        journal: newest,
         gap_after,
     })
 }
@@ -142,7 +150,7 @@ async fn open_after(
 pub(super) async fn find_for_etcd(
     archive: &Archive,
     cluster_id: &str,
-    taken: &Manifest,
+    new_base: &Manifest,
 ) -> Result<History, archive::Error> {
     if let Some(newest) = continuable_histories(archive, cluster_id)
         .await?
@@ -151,9 +159,9 @@ pub(super) async fn find_for_etcd(
     {
         let bases = archive.list(newest.clone()).await?.bases;
         let precedes = |Base { manifest, .. }: &Base| {
-            manifest.index <= taken.index
-                && manifest.term <= taken.term
-                && manifest.revision <= taken.revision
+            manifest.index <= new_base.index
+                && manifest.term <= new_base.term
+                && manifest.revision <= new_base.revision
         };
         if bases.last().is_none_or(precedes) {
             return Ok(newest);
@@ -168,10 +176,13 @@ async fn continuable_histories(
     archive: &Archive,
     cluster_id: &str,
 ) -> Result<Vec<History>, archive::Error> {
-    let histories = archive.list_histories().await?.into_iter().rev();
-    let own = histories
-        .filter(|history| history.cluster_id == cluster_id && history.key_id == archive.key_id());
-    Ok(own.take(MAX_COMPARED).collect())
+    let histories = archive.list_histories().await?;
+    Ok(histories
+        .into_iter()
+        .rev()
+        .filter(|history| history.cluster_id == cluster_id && history.key_id == archive.key_id())
+        .take(MAX_COMPARED)
+        .collect())
 }
 
 /// The entry after which the log of a history continues, and its last moment.
@@ -196,7 +207,7 @@ async fn find_end(
         return Ok(Some((tip, object.moments.last().copied())));
     }
 
-    let of_base = listing.bases.iter().rev().find_map(|base| {
+    let base_end = listing.bases.iter().rev().find_map(|base| {
         let Manifest { index, term, .. } = base.manifest;
         let moment = Moment {
             index,
@@ -206,20 +217,21 @@ async fn find_end(
         };
         Some(((index, term, base.manifest.checksum?), Some(moment)))
     });
-    let end = of_base.or(listing.history.start.map(|start| (start, None)));
+    let end = base_end.or(listing.history.start.map(|start| (start, None)));
     Ok(end.map(|(last, moment)| (tip_at(to_position(last)), moment)))
 }
 
 /// The entries that a listing identifies.
 fn known_entries(listing: &Listing) -> impl Iterator<Item = Position> {
-    let of_bases = listing.bases.iter().flat_map(|Base { manifest, .. }| {
-        let last = manifest.checksum;
-        let last = last.map(|checksum| (manifest.index, manifest.term, checksum));
+    let in_bases = listing.bases.iter().flat_map(|Base { manifest, .. }| {
+        let last = manifest
+            .checksum
+            .map(|checksum| (manifest.index, manifest.term, checksum));
         [last, manifest.anchor]
     });
-    let stored = of_bases.chain([listing.history.start]).flatten();
-    let of_logs = listing.logs.iter().flat_map(|log| [log.before, log.last]);
-    stored.map(to_position).chain(of_logs)
+    let stored = in_bases.chain([listing.history.start]).flatten();
+    let in_logs = listing.logs.iter().flat_map(|log| [log.before, log.last]);
+    stored.map(to_position).chain(in_logs)
 }
 
 fn to_position((index, term, checksum): (u64, u64, u32)) -> Position {
@@ -241,7 +253,7 @@ async fn create(
         cluster_id,
         created: now(),
         parent,
-        start: start.map(|at| (at.index, at.term, at.checksum)),
+        start: start.map(|entry| (entry.index, entry.term, entry.checksum)),
         key_id: archive.key_id(),
     };
     archive.begin(&history).await?;

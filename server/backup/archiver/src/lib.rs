@@ -19,6 +19,7 @@ mod follow;
 mod history;
 mod list;
 mod log;
+mod maintenance;
 mod moment;
 mod newest;
 mod pending;
@@ -31,7 +32,6 @@ mod scratch;
 mod scrub;
 mod status;
 mod survey;
-mod maintenance;
 mod verify;
 
 use std::{
@@ -56,7 +56,7 @@ use serde::Serialize;
 use self::scratch::Scratch;
 
 /// How long threads get at exit to remove their temporary files. A thread may hang in a cancelled call.
-const CLEAN_UP: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs a `cairn backup` command. Errors go to standard error.
 pub fn start(backup: &Backup) -> ExitCode {
@@ -66,23 +66,25 @@ pub fn start(backup: &Backup) -> ExitCode {
     if matches!(backup.task, BackupTask::Run(..) | BackupTask::Verify { .. }) {
         allocator::disable_page_retention();
     }
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build();
-    let done = runtime.context("could not start the runtime").and_then(|runtime| {
+    let result = runtime.context("could not start the runtime").and_then(|runtime| {
         let is_service = matches!(backup.task, BackupTask::Run(..));
-        let done = runtime.block_on(async {
+        let result = runtime.block_on(async {
             tokio::select! {
-                done = run(backup) => done,
+                result = run(backup) => result,
                 // The archiver handles signals itself: it must write its pending entries first.
                 signal = wait_for_signal(), if !is_service => signal.and(Err(anyhow!("interrupted; run the command again"))),
             }
         });
-        runtime.shutdown_timeout(CLEAN_UP);
-        done
+        runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+        result
     });
-    let Err(error) = done else {
+
+    let Err(error) = result else {
         return ExitCode::SUCCESS;
     };
     if error.is::<OutputClosed>() {
@@ -97,7 +99,7 @@ pub fn start(backup: &Backup) -> ExitCode {
 }
 
 async fn run(backup: &Backup) -> anyhow::Result<()> {
-    let place: Location = backup.archive.parse()?;
+    let location: Location = backup.archive.parse()?;
     let variables: Variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
@@ -108,9 +110,10 @@ async fn run(backup: &Backup) -> anyhow::Result<()> {
         allow_unencrypted: backup.allow_unencrypted,
     };
     let open = async |create| {
-        let archive = Archive::open(&place, &variables, create).await;
+        let archive = Archive::open(&location, &variables, create).await;
         archive.map(|archive| archive.with_keys(keys.clone()))
     };
+
     let scratch = || {
         Scratch::new(
             backup
@@ -121,19 +124,22 @@ async fn run(backup: &Backup) -> anyhow::Result<()> {
     };
     let members =
         |client| Members::new(client).map(|members| members.with_discovery(backup.all_members));
+
     match &backup.task {
         BackupTask::Run(client, settings) => {
             logging::init_default(false)?;
-            let (members, scratch) = (members(client)?, scratch()?);
+            let members = members(client)?;
+            let scratch = scratch()?;
             run::run(open(true).await?, members, settings, scratch).await
         }
         BackupTask::Now(client) => {
-            let (members, scratch) = (members(client)?, scratch()?);
+            let members = members(client)?;
+            let scratch = scratch()?;
             // Create no archive unless a member responds.
             members.check().await?;
             let base = base::back_up_now(&open(true).await?, &members, &scratch).await?;
             let text = format!(
-                "Backed up revision {} (index {}) to {place}: {} bytes, {} compressed",
+                "Backed up revision {} (index {}) to {location}: {} bytes, {} compressed",
                 base.revision, base.index, base.bytes, base.compressed_bytes
             );
             print_result(backup, &base, &text)
@@ -146,15 +152,15 @@ async fn run(backup: &Backup) -> anyhow::Result<()> {
         BackupTask::Log { key, history } => {
             log::log(&open(false).await?, key, history, &scratch()?, backup.json).await
         }
-        BackupTask::Restore(wanted) => {
-            let output = restore::Output::of(&wanted.output)?;
-            let to = moment::parse(&wanted.to)?;
+        BackupTask::Restore(settings) => {
+            let output = restore::Output::from_flags(&settings.output)?;
+            let to = moment::parse(&settings.to)?;
             let restored = match output.check()? {
                 Some(earlier) => earlier,
                 None => {
                     let folder = backup.scratch_dir.as_deref().unwrap_or(output.folder());
                     let scratch = Scratch::new(folder.to_owned())?;
-                    restore::restore(&open(false).await?, wanted, to, output.clone(), &scratch)
+                    restore::restore(&open(false).await?, settings, to, output.clone(), &scratch)
                         .await?
                 }
             };
@@ -188,7 +194,7 @@ fn now() -> i64 {
     Timestamp::now().as_millisecond()
 }
 
-/// The delay after consecutive failures: one second, doubled each time up to `longest`.
-fn backoff(failures: u32, longest: Duration) -> Duration {
-    Duration::from_secs(1 << failures.saturating_sub(1).min(16)).min(longest)
+/// The delay after consecutive failures: one second, doubled each time up to `max`.
+fn backoff(failures: u32, max: Duration) -> Duration {
+    Duration::from_secs(1 << failures.saturating_sub(1).min(16)).min(max)
 }

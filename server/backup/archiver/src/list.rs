@@ -6,24 +6,26 @@ use archive::{
 };
 use serde_json::{Value, json};
 
-use super::{print_line, progress::size};
+use super::{print_line, progress::format_size};
 
 /// Prints what can be restored, the oldest first.
 pub(super) async fn list(archive: &Archive, json: bool) -> anyhow::Result<()> {
-    let all = archive.list_all().await?;
+    let listings = archive.list_all().await?;
     if json {
-        let histories: Vec<Value> = all.iter().map(history_to_json).collect();
+        let histories: Vec<Value> = listings.iter().map(history_to_json).collect();
         return print_line(&json!({ "histories": histories }).to_string());
     }
-    if all.is_empty() {
+    if listings.is_empty() {
         return print_line(&format!("There is no backup in {} yet", archive.place()));
     }
-    for listing in &all {
+
+    for listing in &listings {
         print_line(&describe_history(listing))?;
         let Coverage { ranges, gaps } = Coverage::of(listing);
         if ranges.is_empty() {
             print_line("  nothing can be restored: there is no complete base")?;
         }
+
         let gaps = gaps.iter().map(|gap| format!("GAP {gap}"));
         let damaged = listing.marks.iter().filter_map(|mark| match mark {
             Mark::Log(_) | Mark::Base(_) => Some(format!("DAMAGED: {}", Cause::Damaged(*mark))),
@@ -32,7 +34,7 @@ pub(super) async fn list(archive: &Archive, json: bool) -> anyhow::Result<()> {
         let bases = listing.bases.iter().map(base_to_text);
         for line in ranges
             .iter()
-            .map(to_text)
+            .map(stretch_to_text)
             .chain(gaps)
             .chain(bases)
             .chain(damaged)
@@ -42,7 +44,7 @@ pub(super) async fn list(archive: &Archive, json: bool) -> anyhow::Result<()> {
         print_line(&format!(
             "  log objects: {}, {}",
             listing.logs.len(),
-            size(listing.log_bytes)
+            format_size(listing.log_bytes)
         ))?;
     }
     Ok(())
@@ -66,9 +68,12 @@ fn describe_history(listing: &Listing) -> String {
 }
 
 fn history_to_json(listing: &Listing) -> Value {
-    let (history, Coverage { ranges, gaps }) = (&listing.history, Coverage::of(listing));
+    let history = &listing.history;
+    let Coverage { ranges, gaps } = Coverage::of(listing);
     let gap = |gap: &Gap| json!({ "from": format_time(gap.from), "to": format_time(gap.to), "cause": gap.cause.to_string() });
-    let (mut damaged_bases, mut damaged_logs) = (Vec::new(), Vec::new());
+
+    let mut damaged_bases = Vec::new();
+    let mut damaged_logs = Vec::new();
     for mark in &listing.marks {
         match mark {
             Mark::Base(name) => damaged_bases.push(name.to_string()),
@@ -76,6 +81,7 @@ fn history_to_json(listing: &Listing) -> Value {
             Mark::Lost(_) | Mark::Emptied(_) => {}
         }
     }
+
     let base = |base: &Base| {
         json!({
             "index": base.manifest.index,
@@ -86,9 +92,10 @@ fn history_to_json(listing: &Listing) -> Value {
             "serverVersion": base.manifest.server_version,
             "memberId": base.manifest.member_id,
             "verified": base.verified_at().map(format_time),
-            "problem": base.verification.as_ref().map(|of| &of.problem),
+            "problem": base.verification.as_ref().map(|result| &result.problem),
         })
     };
+
     json!({
         "history": history.id,
         "clusterId": history.cluster_id,
@@ -96,7 +103,7 @@ fn history_to_json(listing: &Listing) -> Value {
         "parent": history.parent,
         "encrypted": history.key_id.is_some(),
         "damaged": listing.is_history_damaged,
-        "restorable": ranges.iter().map(to_json).collect::<Vec<_>>(),
+        "restorable": ranges.iter().map(stretch_to_json).collect::<Vec<_>>(),
         "gaps": gaps.iter().map(gap).collect::<Vec<_>>(),
         "bases": listing.bases.iter().map(base).collect::<Vec<_>>(),
         "damagedBases": damaged_bases,
@@ -107,10 +114,14 @@ fn history_to_json(listing: &Listing) -> Value {
 }
 
 fn base_to_text(base: &Base) -> String {
-    let (manifest, verification) = (&base.manifest, &base.verification);
-    let verified = match verification.as_ref().map(|of| (of.time, &of.problem)) {
+    let manifest = &base.manifest;
+    let verification = &base.verification;
+    let verified = match verification
+        .as_ref()
+        .map(|result| (result.time, &result.problem))
+    {
         None => "not verified".to_owned(),
-        Some((at, None)) => format!("verified {}", format_time(at)),
+        Some((time, None)) => format!("verified {}", format_time(time)),
         Some((_, Some(problem))) => format!("VERIFICATION FAILED: {problem}"),
     };
     format!(
@@ -118,12 +129,12 @@ fn base_to_text(base: &Base) -> String {
         format_time(base.time()),
         manifest.revision,
         manifest.index,
-        size(manifest.bytes),
-        size(manifest.compressed_bytes)
+        format_size(manifest.bytes),
+        format_size(manifest.compressed_bytes)
     )
 }
 
-fn to_text(stretch: &Stretch) -> String {
+fn stretch_to_text(stretch: &Stretch) -> String {
     let bases = match stretch.bases {
         1 => "1 base".to_owned(),
         bases => format!("{bases} bases"),
@@ -139,7 +150,7 @@ fn to_text(stretch: &Stretch) -> String {
     )
 }
 
-fn to_json(stretch: &Stretch) -> Value {
+fn stretch_to_json(stretch: &Stretch) -> Value {
     json!({
         "from": { "time": format_time(stretch.since), "revision": stretch.first_revision, "index": stretch.first },
         "to": { "time": format_time(stretch.until), "revision": stretch.last_revision, "index": stretch.last },

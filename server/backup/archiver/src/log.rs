@@ -34,19 +34,20 @@ pub(super) async fn log(
     scratch: &Scratch,
     json: bool,
 ) -> anyhow::Result<()> {
-    let all = archive.list_all().await?;
-    let listing = newest::select(archive, &all, history)?;
+    let listings = archive.list_all().await?;
+    let listing = newest::select(archive, &listings, history)?;
     for gap in Coverage::of(listing).gaps {
         if gap.cause != Cause::Untimed {
             eprintln!("Warning: changes are not shown {gap}");
         }
     }
+
     let listing = listing.intact();
     let stretches = moment::restorable_stretches(&listing);
-    for found in stretches.filter(|found| !found.objects.is_empty()) {
+    for source in stretches.filter(|source| !source.objects.is_empty()) {
         let key = Bytes::copy_from_slice(key.as_bytes());
-        let show = move |done: &ReplayedEntry<'_>| -> anyhow::Result<()> {
-            for change in find_changes(done, &key)? {
+        let show = move |replayed: &ReplayedEntry<'_>| -> anyhow::Result<()> {
+            for change in find_changes(replayed, &key)? {
                 let line = if json {
                     change.to_json().to_string()
                 } else {
@@ -56,7 +57,7 @@ pub(super) async fn log(
             }
             Ok(())
         };
-        replay::replay(archive, &found, scratch, Some(Box::new(show))).await?;
+        replay::replay(archive, &source, scratch, Some(Box::new(show))).await?;
     }
     Ok(())
 }
@@ -68,7 +69,7 @@ struct Change {
     index: u64,
     /// Empty when authentication was off.
     user: String,
-    what: ChangeKind,
+    kind: ChangeKind,
 }
 
 enum ChangeKind {
@@ -86,8 +87,8 @@ enum ChangeKind {
     Refused(String),
 }
 
-fn find_changes(done: &ReplayedEntry<'_>, key: &[u8]) -> anyhow::Result<Vec<Change>> {
-    let request = InternalRaftRequest::decode(done.entry.data.clone().unwrap_or_default());
+fn find_changes(replayed: &ReplayedEntry<'_>, key: &[u8]) -> anyhow::Result<Vec<Change>> {
+    let request = InternalRaftRequest::decode(replayed.entry.data.clone().unwrap_or_default());
     // Only deeply nested transactions fail to decode here. Their changes are shown without the user.
     let request = request.unwrap_or_default();
     let value = |kv: &Bytes| {
@@ -95,12 +96,14 @@ fn find_changes(done: &ReplayedEntry<'_>, key: &[u8]) -> anyhow::Result<Vec<Chan
             .map(|kv| kv.value)
             .unwrap_or_default()
     };
+
     let with_lease = request.lease_revoke.is_some();
-    let view = &done.outcome.published.view;
-    let all = done.outcome.changes.events_of(key, view)?;
-    let all = all.iter();
-    let events = all.flat_map(|of| of.events.iter().map(|event| (of.revision, event)));
-    let mut found: Vec<ChangeKind> = events
+    let view = &replayed.outcome.published.view;
+    let revisions = replayed.outcome.changes.events_of(key, view)?;
+    let events = revisions
+        .iter()
+        .flat_map(|batch| batch.events.iter().map(|event| (batch.revision, event)));
+    let mut kinds: Vec<ChangeKind> = events
         .map(|(revision, event)| {
             let before = event.prev.as_ref().map(value);
             match event.kind {
@@ -117,22 +120,24 @@ fn find_changes(done: &ReplayedEntry<'_>, key: &[u8]) -> anyhow::Result<Vec<Chan
             }
         })
         .collect();
-    let refusal = done
+
+    let refusal = replayed
         .outcome
         .replies
         .iter()
         .find_map(|(_, reply)| reply.as_ref().err());
-    if let Some(refusal) = refusal.filter(|_| found.is_empty() && writes_key(&request, key)) {
-        found.push(ChangeKind::Refused(refusal.text().to_owned()));
+    if let Some(refusal) = refusal.filter(|_| kinds.is_empty() && writes_key(&request, key)) {
+        kinds.push(ChangeKind::Refused(refusal.text().to_owned()));
     }
+
     let user = request.header.unwrap_or_default().username;
-    let change = |what| Change {
-        time: done.time,
-        index: done.entry.index.unwrap_or_default(),
+    let change = |kind| Change {
+        time: replayed.time,
+        index: replayed.entry.index.unwrap_or_default(),
         user: user.clone(),
-        what,
+        kind,
     };
-    Ok(found.into_iter().map(change).collect())
+    Ok(kinds.into_iter().map(change).collect())
 }
 
 /// Whether a request would write a key.
@@ -147,6 +152,7 @@ fn writes_key(request: &InternalRaftRequest, key: &[u8]) -> bool {
 fn deletes_key(delete: &DeleteRangeRequest, key: &[u8]) -> bool {
     match &delete.range_end[..] {
         [] => delete.key == key,
+        // The range has no end.
         [0] => delete.key <= key,
         end => delete.key <= key && key < end,
     }
@@ -186,7 +192,8 @@ impl Change {
             Some(value) => format!(", before {}", format_value(value)),
             None => String::new(),
         };
-        match &self.what {
+
+        match &self.kind {
             ChangeKind::Put {
                 before: old,
                 after,
@@ -201,14 +208,14 @@ impl Change {
                 revision,
                 with_lease,
             } => {
-                let why = if *with_lease { " with its lease" } else { "" };
+                let cause = if *with_lease { " with its lease" } else { "" };
                 format!(
-                    "{time} revision {revision}: deleted{why}{user}{}",
+                    "{time} revision {revision}: deleted{cause}{user}{}",
                     before(old)
                 )
             }
-            ChangeKind::Refused(why) => {
-                format!("{time} index {}: refused{user}: {why}", self.index)
+            ChangeKind::Refused(reason) => {
+                format!("{time} index {}: refused{user}: {reason}", self.index)
             }
         }
     }
@@ -216,9 +223,9 @@ impl Change {
     fn to_json(&self) -> Value {
         let encode =
             |value: &Option<Bytes>| value.as_ref().map(|value| BASE64_STANDARD.encode(value));
-        let mut all =
+        let mut object =
             json!({ "time": format_time(self.time), "index": self.index, "user": self.user });
-        let more = match &self.what {
+        let details = match &self.kind {
             ChangeKind::Put {
                 before,
                 after,
@@ -231,11 +238,11 @@ impl Change {
                 with_lease,
             } => json!({ "change": "delete", "revision": revision, "before": encode(before),
                 "withLease": with_lease }),
-            ChangeKind::Refused(why) => json!({ "change": "refused", "reason": why }),
+            ChangeKind::Refused(reason) => json!({ "change": "refused", "reason": reason }),
         };
-        if let (Value::Object(all), Value::Object(more)) = (&mut all, more) {
-            all.extend(more);
+        if let (Value::Object(object), Value::Object(details)) = (&mut object, details) {
+            object.extend(details);
         }
-        all
+        object
     }
 }

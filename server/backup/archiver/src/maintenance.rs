@@ -32,7 +32,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// How long a verification waits for the log up to its base.
 const LOG_WAIT: Duration = Duration::from_secs(60);
 
-pub(super) struct Upkeep {
+pub(super) struct Maintenance {
     archive: Archive,
     members: Members,
     scratch: Scratch,
@@ -43,7 +43,7 @@ pub(super) struct Upkeep {
     surveyor: Surveyor,
 }
 
-impl Upkeep {
+impl Maintenance {
     pub fn new(
         archive: Archive,
         members: Members,
@@ -87,10 +87,11 @@ impl Upkeep {
         let mut changes = self.archived.clone();
         while changes.has_changed().is_ok() {
             let before = changes.borrow().clone();
-            let is_other = |now: &ArchivePosition| now.history.id != before.history.id;
+            let is_other_history =
+                |position: &ArchivePosition| position.history.id != before.history.id;
             let pause = tokio::select! {
                 pause = self.run_round() => pause,
-                Ok(_) = changes.wait_for(is_other) => continue,
+                Ok(_) = changes.wait_for(is_other_history) => continue,
             };
             failures = if pause.is_some() { 0 } else { failures + 1 };
             let pause = pause.unwrap_or(backoff(
@@ -101,7 +102,7 @@ impl Upkeep {
             tokio::select! {
                 () = sleep(pause) => {}
                 () = self.surveyor.damaged.notified() => {}
-                _ = changes.wait_for(|now| is_other(now) || now.start != before.start) => {}
+                _ = changes.wait_for(|position| is_other_history(position) || position.start != before.start) => {}
             }
         }
     }
@@ -112,6 +113,7 @@ impl Upkeep {
         let survey_again = async || self.surveyor.survey().await;
         let mut survey = survey_again().await?;
         let mut has_failed = false;
+
         if self.until_next_base(&survey).is_zero() {
             let taken = self.take_base(&survey).await;
             has_failed |= self
@@ -122,6 +124,7 @@ impl Upkeep {
         } else {
             self.status.clear(Reason::BaseFailed);
         }
+
         let newest = survey.intact.bases.last().filter(|_| self.settings.verify);
         if let Some(base) = newest.filter(|base| base.verification.is_none()) {
             if let Err(error) = self.verify_base(&survey, base).await {
@@ -133,6 +136,7 @@ impl Upkeep {
             }
             survey = survey_again().await?;
         }
+
         let deleted = self.delete_expired(&survey).await;
         if self
             .status
@@ -140,6 +144,7 @@ impl Upkeep {
         {
             survey = survey_again().await?;
         }
+
         // Back off otherwise: taking bases in a loop would only load the cluster.
         let pause = self.until_next_base(&survey).min(ROUND_EVERY);
         (!has_failed && !pause.is_zero()).then_some(pause)
@@ -155,12 +160,14 @@ impl Upkeep {
         }
         // A wrong clock can date a base in the future. That must not defer the next base until then. Such a base stays
         // the newest while nothing is written, so all bases with its index count.
-        let same = survey
+        let same_index = survey
             .intact
             .bases
             .iter()
             .filter(|base| base.name.index == newest.name.index);
-        let age = same.map(|base| now().abs_diff(base.manifest.taken)).min();
+        let age = same_index
+            .map(|base| now().abs_diff(base.manifest.taken))
+            .min();
         interval.saturating_sub(Duration::from_millis(age.unwrap_or_default()))
     }
 
@@ -171,16 +178,18 @@ impl Upkeep {
             .bases
             .last()
             .map(|base| &base.manifest.member_id[..]);
-        let mut taken = base::take_with_position(&self.members, &self.scratch, previous).await?;
+        let mut downloaded =
+            base::download_with_position(&self.members, &self.scratch, previous).await?;
         // The cluster may have been restored to an older state during the download.
         let followed = self.members.open_journal(Some(*last)).await.map(drop);
-        if taken.cluster_id != history.cluster_id
+        if downloaded.cluster_id != history.cluster_id
             || matches!(followed, Err(FollowError::OtherHistory))
         {
             return Err(FollowError::OtherHistory.into());
         }
-        taken.manifest.scheduled = true;
-        let base = taken.upload(&self.archive, history.id).await?;
+
+        downloaded.manifest.scheduled = true;
+        let base = downloaded.upload(&self.archive, history.id).await?;
         info!(
             index = base.index,
             revision = base.revision,
@@ -191,6 +200,7 @@ impl Upkeep {
         Ok(())
     }
 
+    /// Verifies a base, and records the result in the archive.
     async fn verify_base(&self, survey: &Survey, base: &Base) -> anyhow::Result<()> {
         let mut archived = self.archived.clone();
         let reached = archived.wait_for(|archived| archived.last.index >= base.name.index);
@@ -198,10 +208,15 @@ impl Upkeep {
             .await
             .map(drop)
             .context("the log up to the base is not archived yet")?;
-        let listing = self.archive.list(survey.archived.history.clone()).await?;
-        let listing = listing.intact();
+
+        let listing = self
+            .archive
+            .list(survey.archived.history.clone())
+            .await?
+            .intact();
         let (verification, damaged) =
             verify::verify_base(&self.archive, &listing, base, &self.scratch).await?;
+
         // The marks first: a base that has a result is not verified again.
         for mark in damaged {
             self.archive.put_mark(listing.history.id, mark).await?;
@@ -225,6 +240,7 @@ impl Upkeep {
             // Without a retention the credentials need not allow deletions.
             warn!(%error, "could not delete an interrupted upload");
         }
+
         let retention = self.retention;
         // One clock that jumps ahead must not delete everything.
         let member_clock = self.status.lock().member_clock;
@@ -236,13 +252,18 @@ impl Upkeep {
             survey.archived.history.id,
             now().min(member_clock),
         );
-        for of in &expired {
-            self.archive.remove(of.history, &of.bases, &of.logs).await?;
-            self.archive.remove_marks(of.history, &of.marks).await?;
-            if of.is_all {
-                self.archive.remove_history(of.history).await?;
+
+        for objects in &expired {
+            self.archive
+                .remove(objects.history, &objects.bases, &objects.logs)
+                .await?;
+            self.archive
+                .remove_marks(objects.history, &objects.marks)
+                .await?;
+            if objects.is_all {
+                self.archive.remove_history(objects.history).await?;
             }
-            info!(history = %of.history, bases = of.bases.len(), "log-objects" = of.logs.len(), "deleted old objects");
+            info!(history = %objects.history, bases = objects.bases.len(), "log-objects" = objects.logs.len(), "deleted old objects");
         }
         Ok(!expired.is_empty())
     }

@@ -22,7 +22,7 @@ const MAX_OBJECTS_AT_TIME: usize = 256;
 /// # Errors
 /// It is not a time, a revision or an index.
 pub(super) fn parse(text: &str) -> anyhow::Result<Target> {
-    let bad = || {
+    let invalid = || {
         format!(
             "--to={text} is no moment: give a time with its zone such as 2026-12-24T18:00:00Z, revision=N or index=N, or \
              leave it out for the newest moment"
@@ -33,12 +33,12 @@ pub(super) fn parse(text: &str) -> anyhow::Result<Target> {
     }
     if let Some(revision) = text.strip_prefix("revision=") {
         let revision = revision.parse().ok().filter(|revision| *revision > 0);
-        return revision.map(Target::Revision).with_context(bad);
+        return revision.map(Target::Revision).with_context(invalid);
     }
     if let Some(index) = text.strip_prefix("index=") {
-        return index.parse().ok().map(Target::Index).with_context(bad);
+        return index.parse().ok().map(Target::Index).with_context(invalid);
     }
-    let time: Timestamp = text.parse().ok().with_context(bad)?;
+    let time: Timestamp = text.parse().ok().with_context(invalid)?;
     Ok(Target::Time(time.as_millisecond()))
 }
 
@@ -80,17 +80,17 @@ impl RestoreSource {
 /// Lists an archive. If the target time is only seconds ago, waits for the archiver first.
 pub(super) async fn list_for(
     archive: &Archive,
-    to: Target,
+    target: Target,
 ) -> Result<Vec<Listing>, archive::Error> {
     let all = archive.list_all().await?;
-    if let Target::Time(time) = to
-        && let left @ 0..=ARCHIVED_WITHIN_MS = time + ARCHIVED_WITHIN_MS - now()
+    if let Target::Time(time) = target
+        && let wait_ms @ 0..=ARCHIVED_WITHIN_MS = time + ARCHIVED_WITHIN_MS - now()
         && all
             .iter()
-            .filter_map(|of| of.logs.last())
+            .filter_map(|listing| listing.logs.last())
             .all(|log| log.until < time)
     {
-        tokio::time::sleep(Duration::from_millis(left.unsigned_abs())).await;
+        tokio::time::sleep(Duration::from_millis(wait_ms.unsigned_abs())).await;
         return archive.list_all().await;
     }
     Ok(all)
@@ -104,32 +104,35 @@ pub(super) async fn find(
     archive: &Archive,
     all: &[Listing],
     history: &str,
-    to: Target,
+    target: Target,
 ) -> anyhow::Result<RestoreSource> {
-    let listings = if history.is_empty() && to != Target::Newest && !all.is_empty() {
+    let listings = if history.is_empty() && target != Target::Newest && !all.is_empty() {
         all
     } else {
         std::slice::from_ref(newest::select(archive, all, history)?)
     };
-    let (mut found, mut missing) = (Vec::new(), Vec::new());
+
+    let mut candidates = Vec::new();
+    let mut missing = Vec::new();
     for listing in listings {
-        match find_in(archive, listing, to).await {
-            Ok(source) => found.push((listing, source)),
+        match find_in(archive, listing, target).await {
+            Ok(source) => candidates.push((listing, source)),
             Err(error) if !error.is::<Unreachable>() => return Err(error),
-            Err(why) if listings.len() == 1 => missing.push(why.to_string()),
-            Err(why) => missing.push(format!("in history {} {why}", listing.history.id)),
+            Err(reason) if listings.len() == 1 => missing.push(reason.to_string()),
+            Err(reason) => missing.push(format!("in history {} {reason}", listing.history.id)),
         }
     }
+
     // Only a replay shows whether the last entries of a history reach a revision. One that is known to reach it wins.
-    if let Target::Revision(revision) = to
-        && found
+    if let Target::Revision(revision) = target
+        && candidates
             .iter()
             .any(|(listing, _)| listing.revision() >= revision)
     {
-        found.retain(|(listing, _)| listing.revision() >= revision);
+        candidates.retain(|(listing, _)| listing.revision() >= revision);
     }
-    if found.len() > 1 {
-        let ids: Vec<String> = found
+    if candidates.len() > 1 {
+        let ids: Vec<String> = candidates
             .iter()
             .map(|(listing, _)| listing.history.id.to_string())
             .collect();
@@ -139,16 +142,17 @@ pub(super) async fn find(
             ids.join(", ")
         );
     }
-    let Some((listing, mut source)) = found.pop() else {
+
+    let Some((listing, mut source)) = candidates.pop() else {
         bail!(
             "the archive does not have this moment ('cairn backup list' shows those that it has): {}",
             missing.join("; ")
         );
     };
     archive.check_key(&listing.history)?;
-    if to == Target::Newest {
+    if target == Target::Newest {
         let others = if history.is_empty() { all } else { &[] };
-        source.warnings = newest::find_doubts(others, listing);
+        source.warnings = newest::find_warnings(others, listing);
     }
     Ok(source)
 }
@@ -186,15 +190,15 @@ pub(super) fn stretch_ends(listing: &Listing) -> impl Iterator<Item = RestoreSou
 async fn find_in(
     archive: &Archive,
     listing: &Listing,
-    to: Target,
+    target: Target,
 ) -> anyhow::Result<RestoreSource> {
-    let to = match to {
+    let target = match target {
         Target::Newest => Target::Index(newest_index(listing)?),
-        to => to,
+        target => target,
     };
-    match plan_for(archive, &listing.intact(), to).await {
+    match plan_for(archive, &listing.intact(), target).await {
         Err(error) if error.is::<Unreachable>() && !listing.marks.is_empty() => {
-            plan_for(archive, listing, to).await
+            plan_for(archive, listing, target).await
         }
         planned => planned,
     }
@@ -205,9 +209,11 @@ async fn find_in(
 /// # Errors
 /// A later one is known to be lost.
 fn newest_index(listing: &Listing) -> anyhow::Result<u64> {
-    let of_base = listing.bases.last().map(|base| base.name.index);
-    let of_log = plan::last(&listing.logs).map(|last| last.index);
-    let index = of_base.ok_or(Unreachable::NoBase)?.max(of_log.unwrap_or(0));
+    let base_index = listing.bases.last().map(|base| base.name.index);
+    let log_index = plan::last(&listing.logs).map(|last| last.index);
+    let index = base_index
+        .ok_or(Unreachable::NoBase)?
+        .max(log_index.unwrap_or(0));
     if let Some(mark) = listing.marks.iter().find(|mark| mark.index() > index) {
         bail!(
             "the newest moment cannot be restored: {}. Restore the last one before it with --history {} --to \
@@ -222,24 +228,27 @@ fn newest_index(listing: &Listing) -> anyhow::Result<u64> {
 async fn plan_for(
     archive: &Archive,
     listing: &Listing,
-    to: Target,
+    target: Target,
 ) -> anyhow::Result<RestoreSource> {
-    let (stop, later) = match to {
+    let (stop, later_time) = match target {
         Target::Newest => (Stop::End, None),
         Target::Revision(revision) => (Stop::Revision(revision), None),
         Target::Index(index) => (Stop::Index(index), None),
         Target::Time(time) => {
             let (index, since) = index_at(archive, listing, time).await?;
-            (Stop::Index(index), Some(since).filter(|at| *at > time))
+            (
+                Stop::Index(index),
+                Some(since).filter(|since| *since > time),
+            )
         }
     };
     let plan = plan::plan_restore(&listing.bases, &listing.logs, stop)?;
     let mut source = RestoreSource::new(listing, plan);
-    source.warnings.extend(later.map(|later| {
+    source.warnings.extend(later_time.map(|later_time| {
         format!(
             "no member has a record of this time, so the next one is restored: it may have writes up to {}. For an \
              exact moment give --to revision=N",
-            format_time(later)
+            format_time(later_time)
         )
     }));
     Ok(source)
@@ -251,9 +260,10 @@ async fn index_at(archive: &Archive, listing: &Listing, time: i64) -> anyhow::Re
     let coverage = Coverage::of(listing);
     let range = coverage.range_at(time);
     // The first moment of a history can reach back into the one before it.
-    let is_own = range.is_some() || time >= listing.start_time();
-    let objects = timeline::objects_at(&listing.logs, time).filter(|_| is_own);
-    let objects: Vec<&LogName> = objects.collect();
+    let is_in_history = range.is_some() || time >= listing.start_time();
+    let objects: Vec<&LogName> = timeline::objects_at(&listing.logs, time)
+        .filter(|_| is_in_history)
+        .collect();
     ensure!(
         objects.len() <= MAX_OBJECTS_AT_TIME,
         "the clock of a member passed this time too often: choose a revision instead, --to revision=N"
@@ -264,32 +274,34 @@ async fn index_at(archive: &Archive, listing: &Listing, time: i64) -> anyhow::Re
         moments.push(archive.get_log(history.id, name).await?.moments);
     }
 
-    let noted = if moments.is_empty() {
+    let recorded = if moments.is_empty() {
         Err(timeline::not_covered(listing, time))
     } else {
         timeline::moment_at(&moments, time)
     };
-    let why = match noted {
+    let reason = match recorded {
         // The moment at the start of a range can be older than its first base.
         Ok(moment) => {
             let first = range.map_or(0, |range| range.first);
             return Ok((moment.index.max(first), moment.since));
         }
-        Err(why @ Unreachable::TimeRepeated { .. }) => return Err(why.into()),
-        Err(why) => why,
+        Err(reason @ Unreachable::TimeRepeated { .. }) => return Err(reason.into()),
+        Err(reason) => reason,
     };
+
     let base = listing.bases.iter().find(|base| base.time() == time);
     let known = base.map(|base| base.name.index);
     if let Some(index) = known.or_else(|| timeline::idle_at(&listing.bases, &listing.logs, time)) {
         return Ok((index, time));
     }
+
     match (range, coverage.gap_at(time)) {
         (Some(range), _) if moments.is_empty() => {
             let next = find_next(archive, listing, range, time).await?;
-            Ok(next.ok_or(why)?)
+            Ok(next.ok_or(reason)?)
         }
         (None, Some(gap)) => Err(Unreachable::InGap(gap.to_string()).into()),
-        _ => Err(why.into()),
+        _ => Err(reason.into()),
     }
 }
 
@@ -307,9 +319,9 @@ async fn find_next(
     if let Some(name) = listing.logs.iter().find(is_next) {
         archive.check_key(&listing.history)?;
         let moments = archive.get_log(listing.history.id, name).await?.moments;
-        known.extend(moments.iter().map(|of| (of.index, of.since)));
+        known.extend(moments.iter().map(|moment| (moment.index, moment.since)));
     }
-    known.retain(|(index, at)| indexes.contains(index) && *at >= time);
+    known.retain(|(index, known_time)| indexes.contains(index) && *known_time >= time);
     Ok(known.into_iter().min())
 }
 
@@ -320,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_times_revisions_and_indexes() {
+    fn parse_accepts_times_revisions_and_indexes() {
         let time = Target::Time(1_798_135_200_000);
         for (text, expected) in [
             ("", Target::Newest),

@@ -11,8 +11,8 @@ const MAX_SKEW_MS: i64 = 3_600_000;
 /// Two clusters ran at the same time if their histories overlap by more milliseconds than this.
 const MAX_OVERLAP_MS: i64 = 10_000;
 /// Maximum number of warnings. The result of a restore must fit into the 4 KiB of a termination message.
-const MAX_DOUBTS: usize = 8;
-const CHOOSE: &str = "Choose a history with --history; 'cairn backup list' shows them";
+const MAX_WARNINGS: usize = 8;
+const CHOOSE_HINT: &str = "Choose a history with --history; 'cairn backup list' shows them";
 
 /// The history with this ID. Without an ID, the most recently written one.
 ///
@@ -45,18 +45,21 @@ fn find_newest(all: &[Listing]) -> anyhow::Result<Option<&Listing>> {
     let Some(newest) = newest.filter(|_| all.iter().any(has_base)) else {
         return Ok(None);
     };
+
     let id = newest.history.id;
     ensure!(
         !newest.bases.is_empty(),
-        "the newest history, {id}, cannot be restored: its bases are missing or damaged. {CHOOSE}"
+        "the newest history, {id}, cannot be restored: its bases are missing or damaged. {CHOOSE_HINT}"
     );
+
     for other in written().filter(|other| other.history.id != id) {
         ensure!(
             newest.end_time() <= now() + MAX_SKEW_MS,
             "history {id} ends in the future, so it is not known which history is the newest. Check the clock of this \
-             machine. {CHOOSE}"
+             machine. {CHOOSE_HINT}"
         );
-        let (ours, theirs) = (&newest.history.cluster_id, &other.history.cluster_id);
+        let ours = &newest.history.cluster_id;
+        let theirs = &other.history.cluster_id;
         if ours == theirs || ours.is_empty() || theirs.is_empty() {
             continue;
         }
@@ -65,7 +68,7 @@ fn find_newest(all: &[Listing]) -> anyhow::Result<Option<&Listing>> {
         if overlap > MAX_OVERLAP_MS || other.revision() > newest.revision() {
             bail!(
                 "the archive has two clusters: history {id} of cluster {ours} was written last, and does not continue \
-                 history {} of cluster {theirs}. {CHOOSE}",
+                 history {} of cluster {theirs}. {CHOOSE_HINT}",
                 other.history.id
             );
         }
@@ -75,10 +78,12 @@ fn find_newest(all: &[Listing]) -> anyhow::Result<Option<&Listing>> {
 
 /// Why the end of `chosen` may not be the newest state, although nothing newer can be restored. `all` are the histories
 /// that it was chosen from.
-pub(super) fn find_doubts(all: &[Listing], chosen: &Listing) -> Vec<String> {
-    let others = all.iter().filter(|of| of.history.id != chosen.history.id);
-    let of_others = others.filter_map(|other| {
-        let doubt = if other.is_history_damaged {
+pub(super) fn find_warnings(all: &[Listing], chosen: &Listing) -> Vec<String> {
+    let others = all
+        .iter()
+        .filter(|other| other.history.id != chosen.history.id);
+    let about_histories = others.filter_map(|other| {
+        let problem = if other.is_history_damaged {
             "has a damaged history.json, so its cluster is not known"
         } else if other.is_empty() && other.history.created > chosen.end_time() {
             "began later, and has no backup"
@@ -87,15 +92,22 @@ pub(super) fn find_doubts(all: &[Listing], chosen: &Listing) -> Vec<String> {
         } else {
             return None;
         };
-        Some(format!("history {} {doubt}", other.history.id))
+        Some(format!("history {} {problem}", other.history.id))
     });
-    let of_logs = chosen.logs.iter().map(|log| log.last.index);
-    let end = of_logs
+
+    let log_ends = chosen.logs.iter().map(|log| log.last.index);
+    let end = log_ends
         .chain(chosen.bases.iter().map(|base| base.name.index))
         .max();
-    let incomplete = chosen.incomplete.iter().filter(|of| Some(of.index) > end);
-    let of_bases = incomplete.map(|name| {
+    let incomplete = chosen
+        .incomplete
+        .iter()
+        .filter(|name| Some(name.index) > end);
+    let about_bases = incomplete.map(|name| {
         format!("the later base {name} has no manifest: it is being uploaded, was interrupted, or is damaged")
     });
-    of_others.chain(of_bases).take(MAX_DOUBTS).collect()
+    about_histories
+        .chain(about_bases)
+        .take(MAX_WARNINGS)
+        .collect()
 }

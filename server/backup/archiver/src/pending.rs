@@ -20,7 +20,7 @@ use super::history::Tip;
 /// most ten seconds.
 const WRITE_EVERY: Duration = Duration::from_secs(8);
 /// Additional wait while no entry has a timestamp.
-const WAIT_FOR_TIME: Duration = Duration::from_millis(1500);
+const TIMESTAMP_WAIT: Duration = Duration::from_millis(1500);
 /// Maximum bytes of entries that are buffered during an upload. With a slow store, objects grow to this size and need
 /// fewer round trips.
 const MAX_PENDING_BYTES: usize = 2 * MAX_LOG_BYTES;
@@ -68,7 +68,8 @@ impl Pending {
     /// The entries do not continue those before.
     pub fn append(&mut self, entries: Vec<Entry>) -> anyhow::Result<()> {
         for entry in entries {
-            let (position, last) = (position(&entry), self.tip.last);
+            let position = position(&entry);
+            let last = self.tip.last;
             if position.index < last.index || position == last {
                 continue;
             }
@@ -79,7 +80,7 @@ impl Pending {
                 last.index
             );
             self.tip.advance(position);
-            self.bytes += bytes_of(&entry);
+            self.bytes += memory_bytes(&entry);
             self.entries.push(entry);
             self.since.get_or_insert_with(Instant::now);
         }
@@ -91,7 +92,7 @@ impl Pending {
     }
 
     /// Adds a moment whose entry is not before that of the last one.
-    pub fn note(&mut self, moment: Moment) {
+    pub fn add_moment(&mut self, moment: Moment) {
         // If keys changed while no member recorded times, any restore into that period would be a guess.
         if std::mem::take(&mut self.is_resumed)
             && let Some(last) = self.last_moment()
@@ -101,6 +102,7 @@ impl Pending {
             self.moments.clear();
             self.timed_since = moment.since;
         }
+
         let continues = |last: &&mut Moment| {
             let end = moment.until.saturating_add(RESOLUTION_MS);
             last.index == moment.index && (moment.since..=end).contains(&last.until)
@@ -109,6 +111,7 @@ impl Pending {
             Some(last) => last.until = last.until.max(moment.until),
             None => self.moments.push(moment),
         }
+
         if let Some(entry) = self.entries_up_to(moment.index).last() {
             self.timed = position(entry);
         } else if moment.index == self.before.index {
@@ -142,7 +145,7 @@ impl Pending {
         } else if self.count_timed() > 0 {
             WRITE_EVERY
         } else {
-            WRITE_EVERY + WAIT_FOR_TIME
+            WRITE_EVERY + TIMESTAMP_WAIT
         };
         self.since.map(|since| since + wait)
     }
@@ -156,6 +159,7 @@ impl Pending {
         let last = entries.last().map_or(self.before, position);
         let newest = self.last_moment();
         let moments = std::mem::replace(&mut self.moments, Vec::from_iter(newest));
+
         // Minimum and maximum, not first and last: a clock may have jumped in between.
         let since = moments.iter().map(|moment| moment.since).min();
         let until = moments.iter().map(|moment| moment.until).max();
@@ -174,14 +178,15 @@ impl Pending {
             entries,
             moments,
         };
+
         self.before = last;
-        self.bytes = self.entries.iter().map(bytes_of).sum();
+        self.bytes = self.entries.iter().map(memory_bytes).sum();
         self.since = (!self.entries.is_empty()).then(Instant::now);
         (name, object)
     }
 }
 
-fn bytes_of(entry: &Entry) -> usize {
+fn memory_bytes(entry: &Entry) -> usize {
     size_of::<Entry>() + entry.data().len()
 }
 
@@ -217,9 +222,9 @@ mod tests {
     }
 
     #[test]
-    fn an_object_ends_with_a_timed_entry() {
+    fn object_ends_with_last_timed_entry() {
         let mut pending = resumed();
-        pending.note(moment(7, 4, 2_000));
+        pending.add_moment(moment(7, 4, 2_000));
         // Another member repeats entries.
         pending.append((8..=10).map(entry).collect()).unwrap();
         assert!(pending.append(vec![entry(12)]).is_err());
@@ -232,10 +237,11 @@ mod tests {
     }
 
     #[test]
-    fn a_name_shows_that_keys_changed_at_unknown_times() {
+    fn untimed_writes_move_start_of_object() {
+        // With the archived revision 3 nothing was written meanwhile, so the archived time stays the start.
         for (revision, since) in [(3, 1_000), (4, 60_000)] {
             let mut pending = resumed();
-            pending.note(moment(9, revision, 60_000));
+            pending.add_moment(moment(9, revision, 60_000));
             assert_eq!(pending.cut_object(false).0.since, since);
         }
     }

@@ -5,7 +5,7 @@ use std::{pin::pin, time::Duration};
 use tokio::time::timeout;
 
 /// Time between two reports. Shorter work reports nothing.
-const EVERY: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Waits for `work`, and reports the text from `describe` periodically.
 pub(super) async fn with_progress<T>(
@@ -14,7 +14,7 @@ pub(super) async fn with_progress<T>(
 ) -> T {
     let mut work = pin!(work);
     loop {
-        match timeout(EVERY, &mut work).await {
+        match timeout(REPORT_INTERVAL, &mut work).await {
             Ok(result) => return result,
             // The archiver has a log; commands have a terminal.
             Err(_) if tracing::dispatcher::has_been_set() => tracing::info!("{}", describe()),
@@ -24,7 +24,7 @@ pub(super) async fn with_progress<T>(
 }
 
 /// Formats a size in kB or MB.
-pub(super) fn size(bytes: u64) -> String {
+pub(super) fn format_size(bytes: u64) -> String {
     match bytes {
         ..1_000_000 => format!("{} kB", bytes.div_ceil(1000)),
         _ => format!("{:.1} MB", bytes as f64 / 1e6),

@@ -24,7 +24,7 @@ use tokio::{sync::mpsc, task::spawn_blocking};
 
 use super::{
     moment::RestoreSource,
-    progress::{size, with_progress},
+    progress::{format_size, with_progress},
     scratch::{Scratch, Workspace},
 };
 
@@ -33,7 +33,7 @@ const FLUSH_AT_BYTES: u64 = 32 << 20;
 /// The engine's block cache. Most rows are read once.
 const CACHE_BYTES: usize = 16 << 20;
 /// Log objects that are read ahead.
-const AHEAD: usize = 4;
+const READ_AHEAD_OBJECTS: usize = 4;
 /// Maximum number of entries in one write. An object has 4 MiB of entries.
 const MAX_BATCH_ENTRIES: usize = 4096;
 
@@ -65,35 +65,38 @@ pub(super) struct DamagedBase(archive::Error);
 /// An object is missing or damaged, disk space is too low, or this version is too old for the log.
 pub(super) async fn replay(
     archive: &Archive,
-    found: &RestoreSource,
+    source: &RestoreSource,
     scratch: &Scratch,
     observer: Option<Observer>,
 ) -> anyhow::Result<Replayed> {
-    let manifest = &found.base.manifest;
+    let manifest = &source.base.manifest;
     let workspace = scratch.create_workspace(
         manifest
             .bytes
             .saturating_add(room::to_install(manifest.bytes)),
     )?;
+
     let file = workspace.path().join("database");
-    let before = archive.transferred_bytes();
+    let bytes_before = archive.transferred_bytes();
     let progress = || {
         format!(
             "downloading the base: {} of {}",
-            size(archive.transferred_bytes() - before),
-            size(manifest.compressed_bytes)
+            format_size(archive.transferred_bytes() - bytes_before),
+            format_size(manifest.compressed_bytes)
         )
     };
     match with_progress(
         progress,
-        archive.get_base(found.history, &found.base, &file),
+        archive.get_base(source.history, &source.base, &file),
     )
     .await
     {
         Err(error) if error.is_damage() => return Err(DamagedBase(error).into()),
         downloaded => downloaded?,
     }
-    let (base, stop) = (found.base.clone(), found.stop);
+
+    let base = source.base.clone();
+    let stop = source.stop;
     let engines = Engines::new(workspace.path().join("engine")).with_cache(CACHE_BYTES);
     let opened = spawn_blocking(move || {
         let replay = Replay::open(&base, &file, &engines, observer)?;
@@ -102,38 +105,40 @@ pub(super) async fn replay(
         anyhow::Ok(replay)
     });
     let mut replay = with_progress(
-        || format!("importing the base: {}", size(manifest.bytes)),
+        || format!("importing the base: {}", format_size(manifest.bytes)),
         opened,
     )
     .await??;
-    let (objects, mut receiver) = mpsc::channel::<Result<LogObject, archive::Error>>(1);
+
+    // Log objects are downloaded while a thread applies the earlier ones.
+    let (sender, mut receiver) = mpsc::channel::<Result<LogObject, archive::Error>>(1);
     let applying = spawn_blocking(move || {
         while let Some(object) = receiver.blocking_recv() {
             replay.apply(object?, stop)?;
         }
         replay.finish(stop)
     });
-    let count = Cell::new(0);
+    let sent_objects = Cell::new(0);
     let download = async {
-        let read = found
+        let downloads = source
             .objects
             .iter()
-            .map(|name| archive.get_log(found.history, name));
-        let mut read = stream::iter(read).buffered(AHEAD);
+            .map(|name| archive.get_log(source.history, name));
+        let mut downloads = stream::iter(downloads).buffered(READ_AHEAD_OBJECTS);
         // A closed channel means that the replay failed. Its task returns the error.
-        while let Some(object) = read.next().await
-            && objects.send(object).await.is_ok()
+        while let Some(object) = downloads.next().await
+            && sender.send(object).await.is_ok()
         {
-            count.set(count.get() + 1);
+            sent_objects.set(sent_objects.get() + 1);
         }
-        drop(objects);
+        drop(sender);
     };
     with_progress(
         || {
             format!(
                 "applying the log: {} of {} objects",
-                count.get(),
-                found.objects.len()
+                sent_objects.get(),
+                source.objects.len()
             )
         },
         download,
@@ -183,50 +188,58 @@ impl Replay {
         })
     }
 
-    /// Applies the entries of an object that the state lacks, up to `stop`.
-    fn apply(&mut self, object: LogObject, stop: Stop) -> anyhow::Result<()> {
-        let before = object.before.unwrap_or_default();
-        let mut entries = object.entries;
+    /// Removes the entries that the state has already, and checks that the others continue it. `before` is the entry before
+    /// the first one.
+    fn skip_applied(&self, before: Position, entries: &mut Vec<Entry>) -> anyhow::Result<()> {
         // The objects of two archivers may overlap. The entry that both have must then be identical.
-        let known = match self.last.index.checked_sub(before.index) {
+        let shared = match self.last.index.checked_sub(before.index) {
             None => bail!(
                 "entries {} to {} are missing",
                 self.last.index + 1,
                 before.index
             ),
             Some(0) => before,
-            Some(known) => {
-                let known = usize::try_from(known)?.min(entries.len());
-                let last = entries.drain(..known).next_back();
+            Some(overlap) => {
+                let overlap = usize::try_from(overlap)?.min(entries.len());
+                let last = entries.drain(..overlap).next_back();
                 last.as_ref().map(position).unwrap_or_default()
             }
         };
-        let same_checksum = !self.knows_checksum || known.checksum == self.last.checksum;
+        let same_checksum = !self.knows_checksum || shared.checksum == self.last.checksum;
         ensure!(
-            known.index == self.last.index && known.term == self.last.term && same_checksum,
+            shared.index == self.last.index && shared.term == self.last.term && same_checksum,
             Damaged(format!(
                 "the archive has two entries {} in one history, which differ: restore a moment before it, or after the next base",
                 self.last.index
             ))
         );
+        Ok(())
+    }
+
+    /// Applies the entries of an object that the state lacks, up to `stop`.
+    fn apply(&mut self, object: LogObject, stop: Stop) -> anyhow::Result<()> {
+        let mut entries = object.entries;
+        self.skip_applied(object.before.unwrap_or_default(), &mut entries)?;
         if let Stop::Index(index) = stop {
             entries.retain(|entry| entry.index() <= index);
         }
+
         // Apply one entry at a time to stop at an exact revision, or to show the observer each entry's effect.
-        let step = if matches!(stop, Stop::Revision(_)) || self.observer.is_some() {
+        let batch_entries = if matches!(stop, Stop::Revision(_)) || self.observer.is_some() {
             1
         } else {
             MAX_BATCH_ENTRIES
         };
         let mut entries = entries.into_iter();
         loop {
-            let batch: Vec<Entry> = entries.by_ref().take(step).collect();
+            let batch: Vec<Entry> = entries.by_ref().take(batch_entries).collect();
             let Some(last) = batch.last() else {
                 return Ok(());
             };
             if self.has_reached(stop) {
                 return Ok(());
             }
+
             self.last = position(last);
             self.knows_checksum = true;
             let batch: Vec<Entry> = batch.into_iter().map(without_members).collect();
@@ -235,6 +248,7 @@ impl Replay {
                 self.compact_and_flush()?;
                 outcome = self.machine.apply(rest, Duration::ZERO, &|_| false)?;
             }
+
             if let (Some(observer), [entry]) = (&mut self.observer, &batch[..]) {
                 let moment = object
                     .moments
@@ -280,7 +294,8 @@ impl Replay {
         self.compact_and_flush()?;
         let reached = stop == Stop::End || self.has_reached(stop);
         if !reached {
-            let (index, revision) = (self.last.index, self.revision());
+            let index = self.last.index;
+            let revision = self.revision();
             let end = format!("the archive ends with revision {revision}, index {index}");
             return Err(anyhow::anyhow!(end)).context("the archive does not have this moment");
         }

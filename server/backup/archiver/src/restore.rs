@@ -36,7 +36,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 pub(super) enum Output {
     Snapshot(PathBuf),
     Member {
-        founding: InitialCluster,
+        initial_cluster: InitialCluster,
         target: Target,
         cluster_uid: Option<String>,
     },
@@ -45,7 +45,7 @@ pub(super) enum Output {
 impl Output {
     /// # Errors
     /// The member is not in its cluster.
-    pub fn of(output: &RestoreOutput) -> anyhow::Result<Self> {
+    pub fn from_flags(output: &RestoreOutput) -> anyhow::Result<Self> {
         match output {
             RestoreOutput::Snapshot(path) => Ok(Self::Snapshot(path.clone())),
             RestoreOutput::Member {
@@ -66,7 +66,7 @@ impl Output {
                 });
                 Ok(Self::Member {
                     cluster_uid: cluster_uid.clone(),
-                    founding: InitialCluster {
+                    initial_cluster: InitialCluster {
                         name: name.clone(),
                         members: members.collect(),
                         token: token.clone(),
@@ -88,6 +88,7 @@ impl Output {
             "there is no folder {}: create it first",
             folder.display()
         );
+
         match self {
             Self::Snapshot(path) => ensure!(
                 !path.exists(),
@@ -95,13 +96,13 @@ impl Output {
                 path.display()
             ),
             Self::Member {
-                founding,
+                initial_cluster,
                 target,
                 cluster_uid,
             } => {
                 if let Some(uid) = cluster_uid
                     && let Some(identity) = read_identity(&target.data_dir)?
-                    && (&identity.cluster_uid, &identity.member) == (uid, &founding.name)
+                    && (&identity.cluster_uid, &identity.member) == (uid, &initial_cluster.name)
                     && let Ok(result) = fs::read(target.data_dir.join(RESULT_FILE))
                 {
                     return Ok(Some(serde_json::from_slice(&result)?));
@@ -122,10 +123,12 @@ impl Output {
         } = restored;
         match self {
             Self::Member {
-                founding, target, ..
+                initial_cluster,
+                target,
+                ..
             } => format!(
                 "Restored revision {revision} (index {index}) to {path}. Start the member {} with --data-dir={path}",
-                founding.name,
+                initial_cluster.name,
                 path = target.data_dir.display()
             ),
             Self::Snapshot(path) => format!(
@@ -151,14 +154,14 @@ impl Output {
 /// The moment cannot be restored. The error says what to do, and no partial output remains.
 pub(super) async fn restore(
     archive: &Archive,
-    wanted: &BackupRestore,
+    settings: &BackupRestore,
     to: plan::Target,
     output: Output,
     scratch: &Scratch,
 ) -> anyhow::Result<Restored> {
     let all = moment::list_for(archive, to).await?;
-    let found = moment::find(archive, &all, &wanted.history, to).await?;
-    let users = if wanted.keep_users {
+    let source = moment::find(archive, &all, &settings.history, to).await?;
+    let users = if settings.keep_users {
         let newest = moment::find(archive, &all, "", plan::Target::Newest).await;
         let newest = newest.context("--keep-users needs the newest moment of the archive")?;
         let state = replay_from_any_base(archive, &all, newest, scratch).await?;
@@ -166,27 +169,32 @@ pub(super) async fn restore(
     } else {
         None
     };
-    let (history, warnings) = (found.history.to_string(), found.warnings.clone());
+
+    let history = source.history.to_string();
+    let warnings = source.warnings.clone();
     for warning in &warnings {
         eprintln!("Warning: {warning}");
     }
-    let state = replay_from_any_base(archive, &all, found, scratch).await?;
+    let state = replay_from_any_base(archive, &all, source, scratch).await?;
+
     // The maximum over all histories: clients may have seen the revisions of an earlier restore.
-    let newest = all.iter().map(Listing::revision).max().unwrap_or_default();
+    let newest_revision = all.iter().map(Listing::revision).max().unwrap_or_default();
     let created = spawn_blocking(move || {
+        // Captures all of it: its temporary folder must outlive the engine.
         let state = state;
         let published = state.machine.published();
         let revision = published.view.revision();
-        let unseen = u64::try_from(newest.saturating_sub(revision)).unwrap_or_default();
+        let archived_ahead =
+            u64::try_from(newest_revision.saturating_sub(revision)).unwrap_or_default();
         let restored = Restored {
             history,
             index: published.applied.index,
             revision,
-            bump_revision: unseen.saturating_add(UNSEEN_REVISIONS),
+            bump_revision: archived_ahead.saturating_add(UNSEEN_REVISIONS),
             cluster_id: String::new(),
             warnings,
         };
-        create(
+        write_output(
             &Restorable {
                 state: published.view.snapshot(),
                 users: users.as_ref(),
@@ -201,48 +209,53 @@ pub(super) async fn restore(
 async fn replay_from_any_base(
     archive: &Archive,
     all: &[Listing],
-    mut found: RestoreSource,
+    mut source: RestoreSource,
     scratch: &Scratch,
 ) -> anyhow::Result<Replayed> {
     loop {
         eprintln!(
             "Restoring history {} from the base at index {} and {} log objects behind it",
-            found.history,
-            found.base.name.index,
-            found.objects.len()
+            source.history,
+            source.base.name.index,
+            source.objects.len()
         );
-        match replay(archive, &found, scratch, None).await {
+        match replay(archive, &source, scratch, None).await {
             Err(error) if error.is::<DamagedBase>() => {
-                let Some(earlier) = found.with_earlier_base(all) else {
+                let Some(earlier) = source.with_earlier_base(all) else {
                     return Err(error);
                 };
                 eprintln!("Warning: {error}");
-                found = earlier;
+                source = earlier;
             }
             replayed => return replayed,
         }
     }
 }
 
-fn create(rows: &impl Rows, output: &Output, mut restored: Restored) -> anyhow::Result<Restored> {
+fn write_output(
+    rows: &impl Rows,
+    output: &Output,
+    mut restored: Restored,
+) -> anyhow::Result<Restored> {
     let revisions = Revisions {
         bump: restored.bump_revision,
         mark_compacted: true,
     };
-    let create_member = |founding, target| {
-        ::snapshot::restore_rows(rows, founding, &revisions, target)
+    let create_member = |initial_cluster, target| {
+        ::snapshot::restore_rows(rows, initial_cluster, &revisions, target)
             .map(|member| format!("{:x}", member.cluster_id))
     };
+
     match output {
         Output::Snapshot(path) => write_snapshot(rows, path)
             .with_context(|| format!("could not write {}", path.display()))?,
         Output::Member {
-            founding,
+            initial_cluster,
             target,
             cluster_uid: None,
-        } => restored.cluster_id = create_member(founding, target)?,
+        } => restored.cluster_id = create_member(initial_cluster, target)?,
         Output::Member {
-            founding,
+            initial_cluster,
             target,
             cluster_uid: Some(uid),
         } => {
@@ -252,10 +265,11 @@ fn create(rows: &impl Rows, output: &Output, mut restored: Restored) -> anyhow::
                 data_dir: workspace.path().join("data"),
                 wal_dir: target.wal_dir.clone(),
             };
-            restored.cluster_id = create_member(founding, &draft)?;
+            restored.cluster_id = create_member(initial_cluster, &draft)?;
+
             let identity = Identity {
                 cluster_uid: uid.clone(),
-                member: founding.name.clone(),
+                member: initial_cluster.name.clone(),
                 cluster_id: Some(restored.cluster_id.clone()),
                 last_record_id: None,
                 begun: None,
@@ -271,6 +285,7 @@ fn create(rows: &impl Rows, output: &Output, mut restored: Restored) -> anyhow::
                 RESULT_FILE,
                 &serde_json::to_vec(&restored)?,
             )?;
+
             fs::rename(&draft.data_dir, &target.data_dir)
                 .with_context(|| format!("could not create {}", target.data_dir.display()))?;
             sync_folder(output.folder())?;
@@ -284,33 +299,33 @@ fn write_snapshot(rows: &impl Rows, path: &Path) -> anyhow::Result<()> {
     let folder = folder_of(path);
     let workspace = Scratch::new(folder.to_owned())?.create_workspace(0)?;
     let draft = tempfile::NamedTempFile::new_in(workspace.path())?;
-    write_summed(rows, draft.as_file())?;
+    write_with_checksum(rows, draft.as_file())?;
     draft.as_file().sync_all()?;
     draft.persist_noclobber(path).map_err(|error| error.error)?;
     Ok(sync_folder(folder)?)
 }
 
-fn write_summed(rows: &impl Rows, file: &File) -> io::Result<()> {
-    let mut summed = HashingWriter {
+fn write_with_checksum(rows: &impl Rows, file: &File) -> io::Result<()> {
+    let mut writer = HashingWriter {
         file: BufWriter::with_capacity(BUFFER_BYTES, file),
-        sum: digest::Context::new(&digest::SHA256),
+        hasher: digest::Context::new(&digest::SHA256),
     };
-    ::snapshot::write(rows, ::snapshot::plan(rows)?, &mut summed)?;
-    let HashingWriter { mut file, sum } = summed;
-    file.write_all(sum.finish().as_ref())?;
+    ::snapshot::write(rows, ::snapshot::plan(rows)?, &mut writer)?;
+    let HashingWriter { mut file, hasher } = writer;
+    file.write_all(hasher.finish().as_ref())?;
     file.flush()
 }
 
 struct HashingWriter<'a> {
     file: BufWriter<&'a File>,
-    sum: digest::Context,
+    hasher: digest::Context,
 }
 
 impl Write for HashingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let n = self.file.write(bytes)?;
-        self.sum.update(&bytes[..n]);
-        Ok(n)
+        let written = self.file.write(bytes)?;
+        self.hasher.update(&bytes[..written]);
+        Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -9,7 +9,7 @@ use snapshot::Rows;
 use state::{BucketSink, CopyError};
 
 /// The families with users, roles and whether authentication is on.
-pub(super) const AUTH: [Family; 3] = [Family::Auth, Family::AuthRoles, Family::AuthUsers];
+pub(super) const AUTH_FAMILIES: [Family; 3] = [Family::Auth, Family::AuthRoles, Family::AuthUsers];
 
 /// Calls `visit` with the key and value of each row of a family.
 pub(super) fn visit_rows(
@@ -26,7 +26,7 @@ pub(super) fn visit_rows(
 }
 
 /// The row of a lease, reset to its full TTL. Renewals are not in the log, so the remaining time is unknown.
-pub(super) fn with_whole_ttl(row: &[u8]) -> Vec<u8> {
+pub(super) fn with_full_ttl(row: &[u8]) -> Vec<u8> {
     match Lease::decode(row) {
         Ok(lease) => Lease {
             remaining_ttl: 0,
@@ -43,7 +43,7 @@ pub(super) struct Users(BTreeMap<&'static str, BTreeMap<Vec<u8>, Vec<u8>>>);
 impl Users {
     pub fn read(state: &impl Read) -> anyhow::Result<Self> {
         let mut users = Self(BTreeMap::new());
-        for family in AUTH {
+        for family in AUTH_FAMILIES {
             let rows = users.0.entry(family.name()).or_default();
             visit_rows(state, family, |key, value| {
                 rows.insert(key.to_vec(), value.to_vec());
@@ -108,7 +108,7 @@ impl<K: BucketSink> BucketSink for Filter<'_, K> {
     fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), K::Error> {
         match self.treatment {
             Treatment::Drop => Ok(()),
-            Treatment::ResetTtl => self.sink.row(key, &with_whole_ttl(value)),
+            Treatment::ResetTtl => self.sink.row(key, &with_full_ttl(value)),
             Treatment::Keep => self.sink.row(key, value),
         }
     }

@@ -11,10 +11,10 @@ use tokio::{runtime::Handle, sync::watch, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::{follow::Follower, scratch::Scratch, status::Status, maintenance::Upkeep};
+use super::{follow::Follower, maintenance::Maintenance, scratch::Scratch, status::Status};
 
 /// How long the last log objects may take after a signal.
-const LAST_WRITE: Duration = Duration::from_secs(10);
+const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs until SIGINT or SIGTERM.
 ///
@@ -40,12 +40,14 @@ pub(super) async fn run(
         ));
     }
     tokio::spawn(status.clone().watch_space(archive.place().clone()));
+
     let mut signal = std::pin::pin!(wait_for_signal());
-    let (mut follower, following) = tokio::select! {
-        begun = Follower::begin(archive.clone(), members.clone(), status.clone()) => begun?,
+    let (mut follower, journal) = tokio::select! {
+        started = Follower::begin(archive.clone(), members.clone(), status.clone()) => started?,
         signal = &mut signal => return signal,
     };
-    let upkeep = Upkeep::new(
+
+    let maintenance = Maintenance::new(
         archive,
         members,
         scratch,
@@ -53,27 +55,32 @@ pub(super) async fn run(
         settings,
         follower.subscribe(),
     );
-    let (runtime, ending) = (Handle::current(), CancellationToken::new());
-    let cancelled = ending.clone();
+    let runtime = Handle::current();
+    let cancellation = CancellationToken::new();
+    let cancelled = cancellation.clone();
     // On a thread of its own: it writes files, and the journal must be read meanwhile.
-    let mut upkeep = spawn_blocking(move || {
+    let mut maintenance = spawn_blocking(move || {
         runtime.block_on(async {
             tokio::select! {
                 // The runtime may be shutting down by now, and every call would fail.
                 biased;
                 () = cancelled.cancelled() => {}
-                () = upkeep.run() => {}
+                () = maintenance.run() => {}
             }
         });
     });
+
     let ended = tokio::select! {
-        ended = follower.archive_journal(following) => ended,
+        ended = follower.archive_journal(journal) => ended,
         signal = signal => signal,
-        panicked = &mut upkeep => panicked.map_err(Into::into),
+        panicked = &mut maintenance => panicked.map_err(Into::into),
     };
-    ending.cancel();
+    cancellation.cancel();
     info!("writing the last log object");
-    if timeout(LAST_WRITE, follower.flush()).await.is_err() {
+    if timeout(FINAL_FLUSH_TIMEOUT, follower.flush())
+        .await
+        .is_err()
+    {
         warn!("the last entries are not archived yet; the next start continues before them");
     }
     ended

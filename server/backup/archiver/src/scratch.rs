@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use datadir::free_bytes;
 use tempfile::TempDir;
 
-use super::progress::size;
+use super::progress::format_size;
 
 /// The beginning of the names of temporary folders.
 const PREFIX: &str = ".cairn-restore-";
@@ -60,8 +60,10 @@ impl Scratch {
     /// Creates a folder, if `bytes` are free.
     pub fn create_workspace(&self, bytes: u64) -> anyhow::Result<Workspace> {
         self.check_space(bytes)?;
-        let folder = tempfile::Builder::new().prefix(PREFIX).tempdir_in(&self.0);
-        let folder = folder.with_context(|| self.error_message())?;
+        let folder = tempfile::Builder::new()
+            .prefix(PREFIX)
+            .tempdir_in(&self.0)
+            .with_context(|| self.error_message())?;
         let lock = File::open(folder.path())?;
         // On a file system without locks no other process gets one either.
         let _ = lock.try_lock();
@@ -77,8 +79,8 @@ impl Scratch {
             free >= needed,
             "{} has {} free, and temporary files need {}: use a larger volume, or another --scratch-dir",
             self.0.display(),
-            size(free),
-            size(needed)
+            format_size(free),
+            format_size(needed)
         );
         Ok(())
     }

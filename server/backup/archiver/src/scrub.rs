@@ -34,7 +34,7 @@ pub(super) async fn run(surveyor: &Surveyor, interval: Duration) {
         };
         tokio::select! {
             () = pass => {}
-            Ok(()) = async { archived.wait_for(|now| now.history.id != history.id).await.map(drop) } => {}
+            Ok(()) = async { archived.wait_for(|position| position.history.id != history.id).await.map(drop) } => {}
         }
     }
 }
@@ -56,7 +56,8 @@ async fn read_one(
     listing: &Listing,
     object: Mark,
 ) -> Result<(), archive::Error> {
-    let (archive, id) = (&surveyor.archive, listing.history.id);
+    let archive = &surveyor.archive;
+    let id = listing.history.id;
     let is_marked = listing.marks.contains(&object);
     match archive.find_damage(listing, object).await? {
         // A missing object may have expired since the listing. The survey knows.

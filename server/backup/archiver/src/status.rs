@@ -34,8 +34,9 @@ pub(super) struct State {
     /// The last time that a member reported, in milliseconds since 1970.
     pub member_clock: Option<i64>,
     pub log_objects: u64,
-    pub gaps: u64,
-    /// The gaps in the history now; `gaps` counts those that this process has caused.
+    /// How often this process found that no member has the next entry any more.
+    pub gaps_total: u64,
+    /// The gaps in the history now.
     pub gap_count: usize,
     pub archive_bytes: u64,
     free_bytes: Option<u64>,
@@ -49,7 +50,7 @@ impl Status {
             complete_at: Instant::now(),
             member_clock: None,
             log_objects: 0,
-            gaps: 0,
+            gaps_total: 0,
             gap_count: 0,
             archive_bytes: 0,
             free_bytes: None,
@@ -82,8 +83,8 @@ impl Status {
     }
 
     /// Measures the free space of a folder archive periodically.
-    pub async fn watch_space(self, place: Location) {
-        while let Location::Folder(path) = place.clone() {
+    pub async fn watch_space(self, location: Location) {
+        while let Location::Folder(path) = location.clone() {
             let free = spawn_blocking(move || free_bytes(&path).ok()).await;
             self.lock().free_bytes = free.ok().flatten();
             sleep(SPACE_EVERY).await;
@@ -109,13 +110,13 @@ impl Status {
 
 impl State {
     fn problems(&self) -> BTreeMap<Reason, String> {
-        let base = self
+        let base_bytes = self
             .report
             .bases
             .first()
             .map_or(0, |base| base.compressed_bytes);
         let mut problems = self.failures.clone();
-        for (reason, holds, message) in [
+        for (reason, applies, message) in [
             (
                 Reason::AwaitingBase,
                 self.report.recoverable_from.is_none(),
@@ -129,18 +130,19 @@ impl State {
             (
                 Reason::ArchiveNearlyFull,
                 self.free_bytes
-                    .is_some_and(|free| free < MIN_FREE_BYTES + 2 * base),
+                    .is_some_and(|free| free < MIN_FREE_BYTES + 2 * base_bytes),
                 "the volume of the archive is nearly full: expand it, or keep fewer backups",
             ),
         ] {
-            problems.extend(holds.then(|| (reason, message.to_owned())));
+            problems.extend(applies.then(|| (reason, message.to_owned())));
         }
         problems
     }
 
     fn full_report(&self) -> Report {
         let problems = self.problems().into_iter();
-        let (from, to) = (self.report.recoverable_from, self.report.recoverable_to);
+        let from = self.report.recoverable_from;
+        let to = self.report.recoverable_to;
         Report {
             recoverable_to: from.and(to.max(from)),
             lag_seconds: self.complete_at.elapsed().as_secs(),
@@ -155,7 +157,9 @@ impl State {
     }
 
     fn metrics(&self) -> String {
-        let (mut text, report) = (Text::default(), self.full_report());
+        let mut text = Text::default();
+        let report = self.full_report();
+
         for (name, help, time) in [
             (
                 "cairn_backup_recoverable_from_timestamp_seconds",
@@ -184,6 +188,7 @@ impl State {
                 time.unwrap_or_default() as f64 / 1000.0,
             );
         }
+
         text.gauge(
             "cairn_backup_lag_seconds",
             "For how long writes may be missing in the archive.",
@@ -206,6 +211,7 @@ impl State {
                 free as f64,
             );
         }
+
         text.counter(
             "cairn_backup_log_objects_total",
             "Log objects that were written.",
@@ -214,9 +220,11 @@ impl State {
         text.counter(
             "cairn_backup_gaps_total",
             "Times that no member had the next entry any more.",
-            self.gaps as f64,
+            self.gaps_total as f64,
         );
-        let (name, problems) = ("cairn_backup_problem", self.problems());
+
+        let name = "cairn_backup_problem";
+        let problems = self.problems();
         text.family(
             name,
             "gauge",
@@ -238,13 +246,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn problems_are_reported_with_the_most_urgent_first() {
+    async fn problems_are_ordered_by_urgency() {
         let status = Status::new();
         let reasons = || status.lock().problems().into_keys().collect::<Vec<_>>();
         assert_eq!(reasons(), [Reason::AwaitingBase]);
+
         status.lock().report.recoverable_from = Some(1);
         status.lock().free_bytes = Some(MIN_FREE_BYTES);
         assert_eq!(reasons(), []);
+
         sleep(2 * MAX_LAG).await;
         status.lock().free_bytes = Some(MIN_FREE_BYTES - 1);
         status.report_failure(Reason::StoreFailing, &anyhow::anyhow!("503"));

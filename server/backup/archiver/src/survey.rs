@@ -30,7 +30,7 @@ pub(super) struct Survey {
     pub is_complete: bool,
     pub archived: ArchivePosition,
     /// Whether objects were lost or damaged since the survey before.
-    is_worse: bool,
+    has_new_damage: bool,
 }
 
 impl Survey {
@@ -40,7 +40,7 @@ impl Survey {
 }
 
 /// What the last survey found.
-struct Seen {
+struct LastSurvey {
     history: HistoryId,
     /// See [`ArchivePosition::start`].
     start: u64,
@@ -58,7 +58,7 @@ pub(super) struct Surveyor {
     status: Status,
     retention: Retention,
     /// Locked during a survey, so that an older listing never replaces a newer one in the status.
-    seen: Mutex<Option<Seen>>,
+    last_survey: Mutex<Option<LastSurvey>>,
 }
 
 impl Surveyor {
@@ -74,19 +74,22 @@ impl Surveyor {
             damaged: Notify::new(),
             status,
             retention,
-            seen: Mutex::default(),
+            last_survey: Mutex::default(),
         }
     }
 
     /// Surveys the archive whenever it has changed by more than new log objects. Never returns.
     pub async fn watch(&self) {
-        let (mut before, mut skipped) = (None::<(Inventory, ArchivePosition)>, 0);
+        let mut previous: Option<(Inventory, ArchivePosition)> = None;
+        let mut skipped = 0;
         loop {
             sleep(CHECK_EVERY).await;
             let archived = self.archived.borrow().clone();
             let id = archived.history.id;
             // A large archive is listed less often. One object shows in between that it was not emptied.
-            let objects = before.as_ref().map_or(0, |(of, _)| of.logs.len());
+            let objects = previous
+                .as_ref()
+                .map_or(0, |(inventory, _)| inventory.logs.len());
             if skipped < objects / OBJECTS_PER_PAGE && self.archive.has_history(id).await {
                 skipped += 1;
                 continue;
@@ -94,28 +97,28 @@ impl Surveyor {
             skipped = 0;
 
             let inventory = self.archive.take_inventory(id).await.ok();
-            let is_as_expected = match (&inventory, &before) {
-                (Some(inventory), Some((earlier, then))) => {
-                    let from = then.last;
+            let is_as_expected = match (&inventory, &previous) {
+                (Some(inventory), Some((earlier, earlier_position))) => {
+                    let from = earlier_position.last;
                     let written = plan::chain(&inventory.logs, from.index, from.term);
                     let reached = written.last().map_or(from.index, |log| log.last.index);
                     inventory.extends(earlier)
                         && reached >= archived.last.index
-                        && then.timed_since == archived.timed_since
+                        && earlier_position.timed_since == archived.timed_since
                 }
                 _ => false,
             };
             let is_known = is_as_expected || self.refresh().await;
-            before = inventory
+            previous = inventory
                 .filter(|_| is_known)
-                .map(|found| (found, archived));
+                .map(|inventory| (inventory, archived));
         }
     }
 
-    /// Surveys the archive outside of a round of upkeep. Returns whether it could be listed.
+    /// Surveys the archive outside of a round of maintenance. Returns whether it could be listed.
     pub async fn refresh(&self) -> bool {
         let survey = self.survey().await;
-        if survey.as_ref().is_some_and(|survey| survey.is_worse) {
+        if survey.as_ref().is_some_and(|survey| survey.has_new_damage) {
             self.damaged.notify_one();
         }
         survey.is_some()
@@ -123,15 +126,16 @@ impl Surveyor {
 
     /// Lists the archive, and updates the status. `None` after a failure, which is reported.
     pub async fn survey(&self) -> Option<Survey> {
-        let mut seen = self.seen.lock().await;
-        let survey = self.list(&mut seen).await;
+        let mut last_survey = self.last_survey.lock().await;
+        let survey = self.list(&mut last_survey).await;
         self.status
             .report_result(Reason::ListingFailed, survey.map_err(Into::into))
     }
 
-    async fn list(&self, seen: &mut Option<Seen>) -> Result<Survey, archive::Error> {
+    async fn list(&self, last_survey: &mut Option<LastSurvey>) -> Result<Survey, archive::Error> {
         // Read before listing, so that the listing has all objects up to this position.
-        let (archived, listed) = (self.archived.borrow().clone(), now());
+        let archived = self.archived.borrow().clone();
+        let listed_at = now();
         let id = archived.history.id;
         let listing = async {
             let mut all = self.archive.list_all().await?;
@@ -142,18 +146,23 @@ impl Surveyor {
             Ok::<_, archive::Error>((all, found))
         };
         // What cannot be listed cannot be restored.
-        let withdraw = |_: &_| self.status.lock().report.recoverable_from = None;
-        let (mut all, found) = listing.await.inspect_err(withdraw)?;
+        let report_unrecoverable = |_: &_| self.status.lock().report.recoverable_from = None;
+        let (mut all, found) = listing.await.inspect_err(report_unrecoverable)?;
         let current = found.unwrap_or(all.len() - 1);
         all[current].history = archived.history.clone();
 
         let intact = all[current].intact();
         let stretches = plan::restorable_stretches(&intact.bases, &intact.logs);
-        let restorable: Vec<_> = stretches.iter().map(|of| of.first..=of.last).collect();
+        let restorable: Vec<_> = stretches
+            .iter()
+            .map(|stretch| stretch.first..=stretch.last)
+            .collect();
         let continued = stretches
             .iter()
-            .position(|of| of.last >= archived.last.index);
-        let before = seen.as_ref().filter(|seen| seen.history == id);
+            .position(|stretch| stretch.last >= archived.last.index);
+        let before = last_survey
+            .as_ref()
+            .filter(|last_survey| last_survey.history == id);
         let losses = before.map_or_else(Vec::new, |before| {
             self.find_losses(before, &all[current], &restorable, &archived)
         });
@@ -164,12 +173,16 @@ impl Surveyor {
             current,
             intact,
             is_complete: continued.is_some(),
-            is_worse: before.is_some_and(|before| {
+            has_new_damage: before.is_some_and(|before| {
                 marks > before.marks || (before.continued.is_some() && continued.is_none())
             }),
             archived,
         };
-        self.publish(&survey, continued.map(|at| stretches[at].last), listed);
+        self.publish(
+            &survey,
+            continued.map(|index| stretches[index].last),
+            listed_at,
+        );
 
         // After the status: a store that has lost objects may also refuse writes.
         if found.is_none() || survey.listing().is_history_damaged {
@@ -179,7 +192,7 @@ impl Surveyor {
         for loss in losses {
             self.archive.put_mark(id, loss).await?;
         }
-        *seen = Some(Seen {
+        *last_survey = Some(LastSurvey {
             history: id,
             start: survey.archived.start,
             restorable,
@@ -192,7 +205,7 @@ impl Surveyor {
     /// Marks for the entries that could be restored at the last survey or were archived since, and are gone.
     fn find_losses(
         &self,
-        before: &Seen,
+        before: &LastSurvey,
         listing: &Listing,
         restorable: &[RangeInclusive<u64>],
         archived: &ArchivePosition,
@@ -201,20 +214,26 @@ impl Surveyor {
             return vec![Mark::Emptied(archived.last.index)];
         }
         let retained = self.first_retained(listing);
-        let find_loss = |(at, range): (usize, &RangeInclusive<u64>)| {
-            let has_grown = before.continued == Some(at) && before.start == archived.start;
+        let find_loss = |(range_index, range): (usize, &RangeInclusive<u64>)| {
+            let has_grown = before.continued == Some(range_index) && before.start == archived.start;
             let last = if has_grown { archived.last.index } else { 0 };
-            let (first, last) = (retained.max(*range.start()), last.max(*range.end()));
-            let left = restorable.iter().find(|now| now.contains(&first));
-            let lost = left.map_or(first, |left| left.end() + 1);
+            let first = retained.max(*range.start());
+            let last = last.max(*range.end());
+            let surviving = restorable.iter().find(|range| range.contains(&first));
+            // The first entry of the range that can no longer be restored.
+            let lost = surviving.map_or(first, |surviving| surviving.end() + 1);
             let is_marked = listing.marks.iter().any(|mark| match mark {
                 Mark::Log(name) => (name.before.index + 1..=name.last.index).contains(&lost),
                 mark => mark.index() == lost,
             });
             (lost <= last && !is_marked).then_some(Mark::Lost(lost))
         };
-        let ranges = before.restorable.iter().enumerate();
-        ranges.filter_map(find_loss).collect()
+        before
+            .restorable
+            .iter()
+            .enumerate()
+            .filter_map(find_loss)
+            .collect()
     }
 
     /// The index before which the retention of this archiver, or of a second one, may be deleting objects.
@@ -228,7 +247,8 @@ impl Surveyor {
 
     /// `end` is the last entry of the stretch that the archiver continues.
     fn publish(&self, survey: &Survey, end: Option<u64>, listed: i64) {
-        let (listing, archived) = (survey.listing(), &survey.archived);
+        let listing = survey.listing();
+        let archived = &survey.archived;
         let Coverage { ranges, mut gaps } = Coverage::up_to(listing, archived.last.index);
         let retained = self.first_retained(listing);
         gaps.retain(|gap| !matches!(gap.cause, Cause::Missing(index) if index < retained));
@@ -242,8 +262,7 @@ impl Surveyor {
             )
         });
         let mut newest_first = gaps.iter().rev();
-        let damaged = newest_first.find(|gap| matches!(gap.cause, Cause::Damaged(_)));
-        let damaged = damaged.map(|gap| {
+        let damaged = newest_first.find(|gap| matches!(gap.cause, Cause::Damaged(_))).map(|gap| {
             format!(
                 "nothing can be restored {gap}. Copy the object back and run 'cairn backup verify', or accept the \
                  loss as docs/reference/archive.md describes"
@@ -255,6 +274,7 @@ impl Surveyor {
         ] {
             self.report_problem(reason, problem);
         }
+
         // The next base passing does not show which of two states was wrong.
         let results = || listing.bases.iter().map(|base| base.verification.as_ref());
         let differing = results().flatten().rfind(|result| result.differs);
@@ -262,29 +282,37 @@ impl Surveyor {
             self.report_problem(Reason::VerificationFailed, result.problem.clone());
         }
 
-        let infos = survey.all.iter().flat_map(|of| {
-            of.bases
-                .iter()
-                .map(|base| base::describe(of.history.id, base))
-        });
-        let mut infos: Vec<_> = infos.collect();
-        infos.sort_by_key(|base| Reverse(base.taken));
-        let sizes = infos
+        let mut all_bases: Vec<_> = survey
+            .all
+            .iter()
+            .flat_map(|listing| {
+                listing
+                    .bases
+                    .iter()
+                    .map(|base| base::describe(listing.history.id, base))
+            })
+            .collect();
+        all_bases.sort_by_key(|base| Reverse(base.taken));
+        let sizes = all_bases
             .iter()
             .map(|base| base.compressed_bytes)
-            .chain(survey.all.iter().map(|of| of.log_bytes));
+            .chain(survey.all.iter().map(|listing| listing.log_bytes));
+
         let mut state = self.status.lock();
         // After a gap or in another history, this listing says nothing about the newest entries. Another one follows.
         let latest = self.archived.borrow().clone();
-        let continuity = |of: &ArchivePosition| (of.history.id, of.start, of.timed_since);
+        let continuity = |position: &ArchivePosition| {
+            (position.history.id, position.start, position.timed_since)
+        };
         if continuity(&latest) != continuity(archived) {
             return;
         }
+
         state.archive_bytes = sizes.sum();
         state.gap_count = gaps.len();
-        infos.truncate(MAX_REPORTED_BASES);
+        all_bases.truncate(MAX_REPORTED_BASES);
         let report = &mut state.report;
-        (report.bases, report.listed) = (infos, Some(listed));
+        (report.bases, report.listed) = (all_bases, Some(listed));
         let reported = gaps.iter().rev().take(MAX_REPORTED_GAPS).map(|gap| Gap {
             from: gap.from,
             to: gap.to,

@@ -11,7 +11,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tower::{Service, service_fn};
 
 /// The minimum keepalive interval. gRPC servers disconnect clients that ping more often.
-pub(crate) const KEEPALIVE: Duration = Duration::from_secs(10);
+pub(crate) const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The settings of connections.
@@ -30,7 +30,7 @@ pub fn collector_channel(url: &Url, tls: &Arc<Tls>, timeout: Duration) -> anyhow
         tls: Arc::clone(tls),
         proxies: Proxies::from_environment().for_grpc(),
         timeout,
-        keepalive: KEEPALIVE,
+        keepalive: MIN_KEEPALIVE_INTERVAL,
         keepalive_timeout: KEEPALIVE_TIMEOUT,
     };
     channel(url.as_str(), false, &dialer)
@@ -38,7 +38,7 @@ pub fn collector_channel(url: &Url, tls: &Arc<Tls>, timeout: Duration) -> anyhow
 
 /// A channel that connects on first use, and reconnects after a failure.
 pub(crate) fn channel(endpoint: &str, secure: bool, dialer: &Dialer) -> anyhow::Result<Channel> {
-    let unusable = || {
+    let invalid_endpoint = || {
         anyhow!(
             "the endpoint {endpoint:?} names no member: give host:port, with http:// or https:// in front or nothing"
         )
@@ -52,18 +52,23 @@ pub(crate) fn channel(endpoint: &str, secure: bool, dialer: &Dialer) -> anyhow::
         let has_port = url.port().is_some() && url.host_str().is_some();
         has_port && matches!(url.scheme(), "http" | "https")
     });
-    let uri = url.and_then(|url| request_uri(&url, "/").ok());
-    let uri = uri.with_context(unusable)?;
-    let limit = dialer.timeout;
+    let uri = url
+        .and_then(|url| request_uri(&url, "/").ok())
+        .with_context(invalid_endpoint)?;
+
+    let connect_timeout = dialer.timeout;
     let plain = address::Connector::new(Dial {
-        timeout: limit,
+        timeout: connect_timeout,
         local: None,
         write_timeout: None,
-    });
-    let plain = plain.with_proxies(dialer.proxies.clone());
-    let (tls, place) = (Arc::clone(&dialer.tls), uri.clone());
+    })
+    .with_proxies(dialer.proxies.clone());
+    let tls = Arc::clone(&dialer.tls);
+    let target = uri.clone();
     let connect = move |_: Uri| {
-        let (mut plain, tls, uri) = (plain.clone(), Arc::clone(&tls), place.clone());
+        let mut plain = plain.clone();
+        let tls = Arc::clone(&tls);
+        let uri = target.clone();
         async move {
             if uri.scheme_str() == Some("http") {
                 // Plain HTTP needs no CA bundle, and the machine may have none.
@@ -73,14 +78,15 @@ pub(crate) fn channel(endpoint: &str, secure: bool, dialer: &Dialer) -> anyhow::
             config.alpn_protocols = vec![b"h2".to_vec()];
             let name = |uri: &Uri| ServerName::try_from(server_name(uri));
             let mut connector = HttpsConnector::new(plain, Arc::new(config), false, Arc::new(name));
-            match timeout(limit, tls::with_go_errors(connector.call(uri))).await {
+            match timeout(connect_timeout, tls::with_go_errors(connector.call(uri))).await {
                 Ok(connected) => connected,
                 Err(_) => Err("the connection took too long".into()),
             }
         }
     };
+
     // The connector above handles TLS, so the library must not act on the scheme.
-    let authority = uri.authority().with_context(unusable)?;
+    let authority = uri.authority().with_context(invalid_endpoint)?;
     let endpoint = Endpoint::from_shared(format!("http://{authority}"))?
         .origin(uri)
         .http2_keep_alive_interval(dialer.keepalive)

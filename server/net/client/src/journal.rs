@@ -16,7 +16,7 @@ const JOURNAL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a member that is down when the others no longer have an entry.
 const GAP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How often the followed member is checked by a linearizable request.
-const STALE_CHECK: Duration = Duration::from_secs(5);
+const STALE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An open journal stream.
 pub struct JournalStream {
@@ -55,7 +55,7 @@ impl JournalStream {
 pub enum FollowError {
     /// The logs of all members begin after the position.
     #[error("the logs of all members begin after the last archived entry")]
-    Gone,
+    Truncated,
     /// The cluster has different entries than the archive.
     #[error("the cluster has another history than the archive")]
     OtherHistory,
@@ -69,6 +69,12 @@ pub enum FollowError {
     Failed(String),
 }
 
+/// A failed attempt to open the journal of any member.
+struct OpenFailure {
+    error: FollowError,
+    has_unreachable_members: bool,
+}
+
 impl Members {
     /// Opens a member's journal after the position `after`, or after the newest entry with data. The next entry counts
     /// as gone only if no member has it.
@@ -76,38 +82,53 @@ impl Members {
         &self,
         after: Option<Position>,
     ) -> Result<JournalStream, FollowError> {
-        match self.follow_any(after).await {
-            Err((FollowError::Gone, true)) => sleep(GAP_GRACE_PERIOD).await,
-            followed => return followed.map_err(|(error, _)| error),
+        match self.open_any_journal(after).await {
+            Err(OpenFailure {
+                error: FollowError::Truncated,
+                has_unreachable_members: true,
+            }) => sleep(GAP_GRACE_PERIOD).await,
+            opened => return opened.map_err(|failure| failure.error),
         }
-        self.follow_any(after).await.map_err(|(error, _)| error)
+        self.open_any_journal(after)
+            .await
+            .map_err(|failure| failure.error)
     }
 
-    /// The flag in the error is true if some members did not respond.
-    async fn follow_any(
+    /// Opens the journal of the first member that can continue after the position.
+    async fn open_any_journal(
         &self,
         after: Option<Position>,
-    ) -> Result<JournalStream, (FollowError, bool)> {
-        let (found, mut failed) = self.fetch_statuses().await;
-        let (mut gone, mut unsupported) = (0, 0);
-        for (member, _) in &found {
+    ) -> Result<JournalStream, OpenFailure> {
+        let (statuses, mut errors) = self.fetch_statuses().await;
+        let mut truncated = 0;
+        let mut unsupported = 0;
+        for (member, _) in &statuses {
             let status = match self.open_journal_at(member, after).await {
-                Ok(following) => return Ok(following),
+                Ok(journal) => return Ok(journal),
                 Err(status) => status,
             };
             match status.code() {
-                Code::FailedPrecondition => return Err((FollowError::OtherHistory, false)),
-                Code::OutOfRange => gone += 1,
+                Code::FailedPrecondition => {
+                    return Err(OpenFailure {
+                        error: FollowError::OtherHistory,
+                        has_unreachable_members: false,
+                    });
+                }
+                Code::OutOfRange => truncated += 1,
                 Code::Unimplemented => unsupported += 1,
-                _ => failed.push(describe_status(member, &status)),
+                _ => errors.push(describe_status(member, &status)),
             }
         }
-        let error = match (failed.is_empty(), gone) {
-            (_, 1..) => FollowError::Gone,
+
+        let error = match (errors.is_empty(), truncated) {
+            (_, 1..) => FollowError::Truncated,
             (true, 0) if unsupported > 0 => FollowError::Unsupported,
-            _ => FollowError::Failed(failed.join("; ")),
+            _ => FollowError::Failed(errors.join("; ")),
         };
-        Err((error, !failed.is_empty()))
+        Err(OpenFailure {
+            error,
+            has_unreachable_members: !errors.is_empty(),
+        })
     }
 
     /// Opens the journal of one member.
@@ -125,6 +146,7 @@ impl Members {
             Ok((first.unwrap_or_default(), responses))
         });
         let (mut first, responses) = opened.await?;
+
         let opened = first.opened.take();
         let Some((after, opened)) = opened.and_then(|opened| Some((opened.after?, opened))) else {
             return Err(Status::unknown("the journal does not say where it begins"));
@@ -143,11 +165,11 @@ impl Members {
     pub async fn wait_until_stale(&self, endpoint: &str) -> anyhow::Error {
         let members = self.current().await;
         let Some(member) = members.iter().find(|member| member.endpoint == endpoint) else {
-            sleep(STALE_CHECK).await;
+            sleep(STALE_CHECK_INTERVAL).await;
             return anyhow!("the member is not in the member list");
         };
         loop {
-            sleep(STALE_CHECK).await;
+            sleep(STALE_CHECK_INTERVAL).await;
             if let Err(status) = self.list_voters(member, true).await {
                 return anyhow!(
                     "the member is not up to date: {}",

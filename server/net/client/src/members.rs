@@ -23,10 +23,10 @@ use tonic::{
     transport::Channel,
 };
 
-use crate::channel::{Dialer, KEEPALIVE, KEEPALIVE_TIMEOUT, channel};
+use crate::channel::{Dialer, KEEPALIVE_TIMEOUT, MIN_KEEPALIVE_INTERVAL, channel};
 
 /// The error for a login while authentication is disabled.
-const NO_AUTH: &str = "authentication is not enabled";
+const AUTH_NOT_ENABLED: &str = "authentication is not enabled";
 /// The pause before members that did not answer are asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum size of a message. An entry can be as large as the members allow a request to be.
@@ -52,9 +52,11 @@ pub struct Members {
     /// The members of the last member list, if all of them are to be used.
     discovered: Option<Arc<Mutex<Vec<Member>>>>,
     dialer: Dialer,
+    /// Name and password.
     user: Option<(String, String)>,
     token: Arc<Mutex<Option<Token>>>,
-    limit: Duration,
+    /// The timeout of a call, with the time to connect.
+    call_timeout: Duration,
 }
 
 impl Members {
@@ -79,7 +81,7 @@ impl Members {
             tls,
             proxies: Proxies::default(),
             timeout: client.dial_timeout,
-            keepalive: client.keepalive_time.max(KEEPALIVE),
+            keepalive: client.keepalive_time.max(MIN_KEEPALIVE_INTERVAL),
             keepalive_timeout: match client.keepalive_timeout {
                 Duration::ZERO => KEEPALIVE_TIMEOUT,
                 timeout => timeout,
@@ -92,10 +94,9 @@ impl Members {
         };
 
         let members = client.endpoints.iter().map(|endpoint| {
-            let channel = channel(endpoint, client.secure, &dialer);
             Ok(Member {
                 endpoint: endpoint.clone(),
-                channel: channel?,
+                channel: channel(endpoint, client.secure, &dialer)?,
             })
         });
         Ok(Self {
@@ -104,7 +105,7 @@ impl Members {
             dialer,
             user,
             token: Arc::new(Mutex::new(token)),
-            limit: client.dial_timeout + client.command_timeout,
+            call_timeout: client.dial_timeout + client.command_timeout,
         })
     }
 
@@ -131,8 +132,8 @@ impl Members {
                 continue;
             };
             let connect = |endpoint: String| {
-                let same = known.iter().find(|known| known.endpoint == endpoint);
-                same.cloned().or_else(|| {
+                let existing = known.iter().find(|known| known.endpoint == endpoint);
+                existing.cloned().or_else(|| {
                     let channel = channel(&endpoint, false, &self.dialer).ok()?;
                     Some(Member { endpoint, channel })
                 })
@@ -156,13 +157,10 @@ impl Members {
         let list = self.send(member, &request, async |channel, request| {
             ClusterClient::new(channel).member_list(request).await
         });
-        let voters = list
-            .await?
-            .into_inner()
-            .members
+        let members = list.await?.into_inner().members;
+        Ok(members
             .into_iter()
-            .filter(|member| !member.is_learner);
-        Ok(voters
+            .filter(|member| !member.is_learner)
             .filter_map(|member| member.client_ur_ls.into_iter().next())
             .collect())
     }
@@ -171,51 +169,55 @@ impl Members {
     pub(crate) async fn call<T>(
         &self,
         member: &Member,
-        limit: Duration,
+        call_timeout: Duration,
         call: impl AsyncFn(Channel, Option<Token>) -> Result<T, Status>,
     ) -> Result<T, Status> {
-        let limited = async |token| {
-            let asked = timeout(limit, call(member.channel.clone(), token)).await;
-            asked.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
+        let call_with_timeout = async |token| {
+            let result = timeout(call_timeout, call(member.channel.clone(), token)).await;
+            result.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
         };
-        let known = self.token.lock().clone();
+
+        let cached_token = self.token.lock().clone();
         let Some((name, password)) = &self.user else {
-            return limited(known).await;
+            return call_with_timeout(cached_token).await;
         };
-        if known.is_some() {
-            match limited(known).await {
+        if cached_token.is_some() {
+            match call_with_timeout(cached_token).await {
                 Err(status) if status.code() == Code::Unauthenticated => {}
-                answer => return answer,
+                response => return response,
             }
         }
+
         let login = AuthenticateRequest {
             name: name.clone(),
             password: password.clone(),
         };
         let mut client = AuthClient::new(member.channel.clone());
-        let token = match timeout(self.limit, client.authenticate(login)).await {
-            Ok(Ok(answer)) => answer.into_inner().token.parse().ok(),
-            Ok(Err(status)) if status.message().contains(NO_AUTH) => None,
+        let token = match timeout(self.call_timeout, client.authenticate(login)).await {
+            Ok(Ok(response)) => response.into_inner().token.parse().ok(),
+            Ok(Err(status)) if status.message().contains(AUTH_NOT_ENABLED) => None,
             Ok(Err(status)) => return Err(status),
             Err(_) => return Err(Status::deadline_exceeded("no answer in time")),
         };
         self.token.lock().clone_from(&token);
-        limited(token).await
+        call_with_timeout(token).await
     }
 
     /// The members that respond, and the errors of the others. Followers come first because they have less load.
     pub(crate) async fn fetch_statuses(&self) -> (Vec<(Member, StatusResponse)>, Vec<String>) {
         let members = self.current().await;
         let statuses = join_all(members.iter().map(|member| self.status(member))).await;
-        let (mut found, mut failed) = (Vec::new(), Vec::new());
+        let mut reachable = Vec::new();
+        let mut errors = Vec::new();
         for (member, status) in members.into_iter().zip(statuses) {
             match status {
-                Ok(status) => found.push((member, status)),
-                Err(status) => failed.push(describe_status(&member, &status)),
+                Ok(status) => reachable.push((member, status)),
+                Err(status) => errors.push(describe_status(&member, &status)),
             }
         }
-        found.sort_by_key(|(_, status)| (is_unfit(status), member_id(status) == status.leader));
-        (found, failed)
+        reachable
+            .sort_by_key(|(_, status)| (may_be_stale(status), member_id(status) == status.leader));
+        (reachable, errors)
     }
 
     async fn status(&self, member: &Member) -> Result<StatusResponse, Status> {
@@ -238,25 +240,26 @@ impl Members {
                 .iter()
                 .map(|member| async move { (member, self.status(member).await) })
                 .collect();
-            let (mut answering, mut failed) = (None, Vec::new());
+            let mut fallback = None;
+            let mut errors = Vec::new();
             while let Some((member, answer)) = answers.next().await {
                 match answer {
-                    Ok(status) if !is_unfit(&status) => return Ok(member),
+                    Ok(status) if !may_be_stale(&status) => return Ok(member),
                     Err(status) if is_unanswered(&status) => {
-                        failed.push(describe_status(member, &status));
+                        errors.push(describe_status(member, &status));
                     }
                     // A user may lack the permission for the status.
-                    _ => answering = answering.or(Some(member)),
+                    _ => fallback = fallback.or(Some(member)),
                 }
             }
 
-            if let Some(member) = answering {
+            if let Some(member) = fallback {
                 return Ok(member);
             }
             ensure!(
                 Instant::now() < deadline,
                 "no member answers: {}",
-                failed.join("; ")
+                errors.join("; ")
             );
             sleep(RETRY_DELAY).await;
         }
@@ -275,13 +278,16 @@ impl Members {
         let with_credentials = async |channel: Channel, token: Option<Token>| {
             call(channel, with_token(token, request.clone())).await
         };
-        self.call(member, self.limit, with_credentials).await
+        self.call(member, self.call_timeout, with_credentials).await
     }
 
     /// What clients use of the member at a configured endpoint.
     pub async fn usage(&self, endpoint: &str) -> anyhow::Result<UsageResponse> {
-        let member = self.endpoints.iter().find(|of| of.endpoint == endpoint);
-        let member = member.with_context(|| format!("{endpoint} is not among the endpoints"))?;
+        let member = self
+            .endpoints
+            .iter()
+            .find(|member| member.endpoint == endpoint)
+            .with_context(|| format!("{endpoint} is not among the endpoints"))?;
         let usage = self.send(member, &UsageRequest {}, async |channel, request| {
             UsageClient::new(channel).list(request).await
         });
@@ -299,11 +305,11 @@ impl Members {
     /// # Errors
     /// No member responds.
     pub async fn check(&self) -> anyhow::Result<()> {
-        let (found, failed) = self.fetch_statuses().await;
+        let (reachable, errors) = self.fetch_statuses().await;
         ensure!(
-            !found.is_empty(),
+            !reachable.is_empty(),
             "no member answers: {}",
-            failed.join("; ")
+            errors.join("; ")
         );
         Ok(())
     }
@@ -314,7 +320,7 @@ pub(crate) fn member_id(status: &StatusResponse) -> u64 {
 }
 
 /// Whether a member may lack entries that others have applied.
-pub(crate) fn is_unfit(status: &StatusResponse) -> bool {
+pub(crate) fn may_be_stale(status: &StatusResponse) -> bool {
     let backlog = status.raft_index.saturating_sub(status.raft_applied_index);
     status.is_learner || status.leader == 0 || backlog > MAX_BACKLOG
 }

@@ -13,11 +13,11 @@ use tonic::Streaming;
 
 use crate::{
     Member, Members, describe_status,
-    members::{is_unfit, member_id, with_token},
+    members::{may_be_stale, member_id, with_token},
 };
 
 /// Bytes of the SHA-256 at the end of a snapshot.
-const SUM_BYTES: usize = 32;
+const CHECKSUM_BYTES: usize = 32;
 /// Idle timeout of a snapshot download.
 const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the start of a snapshot. The member reads its whole state first.
@@ -39,8 +39,8 @@ impl Members {
     /// # Errors
     /// No member sends a snapshot.
     pub async fn snapshot(&self) -> anyhow::Result<(StatusResponse, Streaming<SnapshotResponse>)> {
-        let (found, failed) = self.fetch_statuses().await;
-        self.open_snapshot(found, failed).await
+        let (candidates, errors) = self.fetch_statuses().await;
+        self.open_snapshot(candidates, errors).await
     }
 
     /// Opens a snapshot with all writes acknowledged so far. It avoids the member with the ID `previous`, so that a
@@ -49,14 +49,16 @@ impl Members {
         &self,
         previous: Option<&str>,
     ) -> anyhow::Result<CurrentSnapshot> {
-        let (mut found, failed) = self.fetch_statuses().await;
-        found.sort_by_key(|(_, status)| {
+        let (mut candidates, errors) = self.fetch_statuses().await;
+        candidates.sort_by_key(|(_, status)| {
             (
-                is_unfit(status),
+                may_be_stale(status),
                 previous == Some(&format!("{:x}", member_id(status))),
             )
         });
-        for (member, status) in found.iter().filter(|(_, status)| status.leader != 0) {
+
+        // A linearizable request confirms that the member has all acknowledged writes.
+        for (member, status) in candidates.iter().filter(|(_, status)| status.leader != 0) {
             let confirmed = Some(Timestamp::now().as_millisecond());
             let only = vec![(member.clone(), status.clone())];
             if self.list_voters(member, true).await.is_ok()
@@ -69,9 +71,10 @@ impl Members {
                 });
             }
         }
+
         // Without a quorum, the member with the most entries has the best state.
-        found.sort_by_key(|(_, status)| std::cmp::Reverse(status.raft_applied_index));
-        let (status, blobs) = self.open_snapshot(found, failed).await?;
+        candidates.sort_by_key(|(_, status)| std::cmp::Reverse(status.raft_applied_index));
+        let (status, blobs) = self.open_snapshot(candidates, errors).await?;
         Ok(CurrentSnapshot {
             status,
             blobs,
@@ -81,10 +84,10 @@ impl Members {
 
     async fn open_snapshot(
         &self,
-        found: Vec<(Member, StatusResponse)>,
-        mut failed: Vec<String>,
+        candidates: Vec<(Member, StatusResponse)>,
+        mut errors: Vec<String>,
     ) -> anyhow::Result<(StatusResponse, Streaming<SnapshotResponse>)> {
-        for (member, status) in found {
+        for (member, status) in candidates {
             let member = &member;
             let opened = self.call(member, SNAPSHOT_START_TIMEOUT, async |channel, token| {
                 let request = with_token(token, SnapshotRequest {});
@@ -92,41 +95,44 @@ impl Members {
             });
             match opened.await {
                 Ok(blobs) => return Ok((status, blobs.into_inner())),
-                Err(status) => failed.push(describe_status(member, &status)),
+                Err(status) => errors.push(describe_status(member, &status)),
             }
         }
-        bail!("no member sends a snapshot: {}", failed.join("; "))
+        bail!("no member sends a snapshot: {}", errors.join("; "))
     }
 }
 
-/// Passes each chunk of a snapshot to `take`, and verifies the SHA-256 at the end.
+/// Passes each chunk of a snapshot to `consume`, and verifies the SHA-256 at the end.
 ///
 /// # Errors
-/// The download fails, the checksum differs, or `take` fails.
+/// The download fails, the checksum differs, or `consume` fails.
 pub async fn receive(
-    parts: &mut Streaming<SnapshotResponse>,
-    mut take: impl FnMut(&SnapshotResponse) -> anyhow::Result<()>,
+    chunks: &mut Streaming<SnapshotResponse>,
+    mut consume: impl FnMut(&SnapshotResponse) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut sum = digest::Context::new(&digest::SHA256);
+    let mut hasher = digest::Context::new(&digest::SHA256);
     // The last bytes so far: at the end they are the checksum.
     let mut tail: Vec<u8> = Vec::new();
     loop {
-        let part = timeout(SNAPSHOT_IDLE_TIMEOUT, parts.message()).await;
-        let part = part.context("the member stopped sending its snapshot")?;
-        let part = match part {
-            Ok(Some(part)) => part,
+        let chunk = timeout(SNAPSHOT_IDLE_TIMEOUT, chunks.message())
+            .await
+            .context("the member stopped sending its snapshot")?;
+        let chunk = match chunk {
+            Ok(Some(chunk)) => chunk,
             Ok(None) => break,
             Err(status) => bail!("the snapshot broke off: {}", status.message()),
         };
+
         // Writing 32 KiB to the page cache is faster than passing them to another thread.
-        take(&part)?;
-        tail.extend_from_slice(&part.blob);
-        let before = tail.len().saturating_sub(SUM_BYTES);
-        sum.update(&tail[..before]);
-        tail.drain(..before);
+        consume(&chunk)?;
+        tail.extend_from_slice(&chunk.blob);
+        let data_bytes = tail.len().saturating_sub(CHECKSUM_BYTES);
+        hasher.update(&tail[..data_bytes]);
+        tail.drain(..data_bytes);
     }
+
     ensure!(
-        tail == sum.finish().as_ref(),
+        tail == hasher.finish().as_ref(),
         "the snapshot is damaged: its checksum does not match"
     );
     Ok(())

@@ -11,9 +11,11 @@ pub const SELF_MADE: &str = "fixtures";
 
 /// Self-signed certificates for these listeners. They are created if they are missing or no longer valid.
 pub fn self_signed_pair(folder: &Path, listeners: &[Url], years: u32) -> anyhow::Result<Pair> {
-    let hosts = listeners.iter().filter_map(Url::host_str);
-    let hosts = hosts.map(|host| host.trim_matches(['[', ']']).to_owned());
-    let hosts: Vec<String> = hosts.collect();
+    let hosts: Vec<String> = listeners
+        .iter()
+        .filter_map(Url::host_str)
+        .map(|host| host.trim_matches(['[', ']']).to_owned())
+        .collect();
     tls::self_signed_pair(folder, &hosts, years).context("could not make certificates")
 }
 
@@ -25,10 +27,8 @@ pub fn describe_options(options: &Options) -> String {
         let certificate = text(pair.map(|pair| pair.certificate.as_path()));
         (certificate, text(pair.map(|pair| pair.key.as_path())))
     };
-    let ((cert, key), (client_cert, client_key)) = (
-        pair(&options.certificate),
-        pair(&options.client_certificate),
-    );
+    let (cert, key) = pair(&options.certificate);
+    let (client_cert, client_key) = pair(&options.client_certificate);
     format!(
         "cert = {cert}, key = {key}, client-cert={client_cert}, client-key={client_key}, \
          trusted-ca = {}, client-cert-auth = {}, crl-file = {}",

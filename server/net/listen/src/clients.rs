@@ -21,15 +21,15 @@ const MAX_NAME_CHARS: usize = 128;
 static CONNECTED: Mutex<BTreeMap<Arc<Client>, usize>> = Mutex::new(BTreeMap::new());
 
 /// Lists a client until it is dropped.
-pub(super) struct Listed(Arc<Client>);
+pub(super) struct ClientRegistration(Arc<Client>);
 
-impl Listed {
+impl ClientRegistration {
     pub fn new((name, ca): (String, String), remote: Option<SocketAddr>) -> Self {
-        let short = |name: String| name.chars().take(MAX_NAME_CHARS).collect();
+        let truncate = |name: String| name.chars().take(MAX_NAME_CHARS).collect();
         let address = remote.map(|remote| remote.ip().to_canonical().to_string());
         let client = Arc::new(Client {
-            ca: short(ca),
-            name: short(name),
+            ca: truncate(ca),
+            name: truncate(name),
             address: address.unwrap_or_default(),
         });
         let mut connected = CONNECTED.lock();
@@ -41,7 +41,7 @@ impl Listed {
     }
 }
 
-impl Drop for Listed {
+impl Drop for ClientRegistration {
     fn drop(&mut self) {
         if let Entry::Occupied(mut count) = CONNECTED.lock().entry(Arc::clone(&self.0)) {
             *count.get_mut() -= 1;
@@ -59,8 +59,9 @@ pub fn router() -> Router {
 
 fn report() -> Vec<Client> {
     let all: Vec<Arc<Client>> = CONNECTED.lock().keys().cloned().collect();
-    let by_ca = all.chunk_by(|one, next| one.ca == next.ca);
-    let reported = by_ca.flat_map(|clients| clients.iter().take(MAX_REPORTED_PER_CA));
-    let reported = reported.take(MAX_REPORTED);
-    reported.map(|client| Client::clone(client)).collect()
+    all.chunk_by(|one, next| one.ca == next.ca)
+        .flat_map(|clients| clients.iter().take(MAX_REPORTED_PER_CA))
+        .take(MAX_REPORTED)
+        .map(|client| Client::clone(client))
+        .collect()
 }

@@ -43,7 +43,8 @@ pub(super) async fn serve(
         activity: Arc::clone(&activity),
     };
     let service = service_fn(|request: Request<Incoming>| {
-        let (call, client) = (activity.begin_call(), service.client.clone());
+        let call = activity.begin_call();
+        let client = service.client.clone();
         let response = service.route(request.map(Body::new));
         async move {
             let response = response.await.map(|body| CountedBody {
@@ -54,6 +55,7 @@ pub(super) async fn serve(
             Ok::<_, Infallible>(response)
         }
     });
+
     let connection = Builder::new()
         // This timeout would also close idle connections. `Activity::wait_stalled` does not.
         .header_read_timeout(None)
@@ -76,10 +78,10 @@ struct Activity {
     input: AtomicU8,
 }
 
-const NOTHING: u8 = 0;
-const BEGINNING: u8 = 1;
+const NO_INPUT: u8 = 0;
+const PARTIAL_REQUEST: u8 = 1;
 /// The beginning of a request that was already there at the previous check.
-const OLD_BEGINNING: u8 = 2;
+const STALE_PARTIAL_REQUEST: u8 = 2;
 
 /// An active call.
 #[derive(Debug)]
@@ -88,13 +90,13 @@ struct Call(Arc<Activity>);
 impl Activity {
     fn begin_call(self: &Arc<Self>) -> Call {
         self.calls.fetch_add(1, Relaxed);
-        self.input.store(NOTHING, Relaxed);
+        self.input.store(NO_INPUT, Relaxed);
         Call(Arc::clone(self))
     }
 
     fn record_input(&self) {
-        if self.calls.load(Relaxed) == 0 && self.input.load(Relaxed) == NOTHING {
-            self.input.store(BEGINNING, Relaxed);
+        if self.calls.load(Relaxed) == 0 && self.input.load(Relaxed) == NO_INPUT {
+            self.input.store(PARTIAL_REQUEST, Relaxed);
         }
     }
 
@@ -103,8 +105,8 @@ impl Activity {
         loop {
             sleep(HEADER_TIMEOUT).await;
             match self.input.load(Relaxed) {
-                OLD_BEGINNING => return,
-                BEGINNING => self.input.store(OLD_BEGINNING, Relaxed),
+                STALE_PARTIAL_REQUEST => return,
+                PARTIAL_REQUEST => self.input.store(STALE_PARTIAL_REQUEST, Relaxed),
                 _ => {}
             }
         }
@@ -130,14 +132,14 @@ impl AsyncRead for WatchedStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
+        let filled_before = buf.filled().len();
         if self.opening.is_empty() {
             ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         } else {
             let length = self.opening.len().min(buf.remaining());
             buf.put_slice(&self.opening.split_to(length));
         }
-        if buf.filled().len() > before {
+        if buf.filled().len() > filled_before {
             self.activity.record_input();
         }
         Poll::Ready(Ok(()))

@@ -15,7 +15,7 @@ use axum::{
 const VARIABLE: &str = "GODEBUG";
 const SETTING: &str = "http2debug=2";
 /// Headers with credentials. Their values are not printed.
-const SECRET: [&str; 2] = ["token", "authorization"];
+const SECRET_HEADERS: [&str; 2] = ["token", "authorization"];
 
 /// Whether the environment enables it.
 pub fn is_enabled() -> bool {
@@ -49,15 +49,16 @@ fn format_headers<B>(request: &axum::http::Request<B>, time: &str) -> String {
         .headers()
         .get(HOST)
         .and_then(|host| host.to_str().ok());
-    let authority = uri.authority().map(|of| of.as_str()).or(host);
-    let own = [
+    let authority = uri.authority().map(|authority| authority.as_str()).or(host);
+    let pseudo_headers = [
         (":method", request.method().as_str()),
         (":scheme", uri.scheme_str().unwrap_or_default()),
         (":path", uri.path()),
         (":authority", authority.unwrap_or_default()),
     ];
+
     let headers = request.headers().iter().map(|(name, value)| {
-        let shown = if SECRET.contains(&name.as_str()) {
+        let shown = if SECRET_HEADERS.contains(&name.as_str()) {
             "..."
         } else {
             value.to_str().unwrap_or("...")
@@ -67,7 +68,11 @@ fn format_headers<B>(request: &axum::http::Request<B>, time: &str) -> String {
     let line = |(name, value): (&str, &str)| {
         format!("{time} http2: decoded hpack field header field {name:?} = {value:?}\n")
     };
-    own.into_iter().chain(headers).map(line).collect()
+    pseudo_headers
+        .into_iter()
+        .chain(headers)
+        .map(line)
+        .collect()
 }
 
 #[cfg(test)]
@@ -77,21 +82,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_are_shown_as_go_shows_them_and_secrets_are_not() {
+    fn headers_use_go_format_without_secrets() {
         let request = Request::post("http://localhost:20000/etcdserverpb.KV/Put")
             .header("te", "trailers")
             .header("token", "letters.7");
         let text = format_headers(&request.body(()).unwrap(), "2026/11/25 12:00:00");
-        let of = "2026/11/25 12:00:00 http2: decoded hpack field header field ";
-        let expected = [
+        let prefix = "2026/11/25 12:00:00 http2: decoded hpack field header field ";
+        let expected: String = [
             ":method\" = \"POST",
             ":scheme\" = \"http",
             ":path\" = \"/etcdserverpb.KV/Put",
             ":authority\" = \"localhost:20000",
             "te\" = \"trailers",
             "token\" = \"...",
-        ];
-        let expected: String = expected.map(|line| format!("{of}\"{line}\"\n")).concat();
+        ]
+        .map(|line| format!("{prefix}\"{line}\"\n"))
+        .concat();
         assert_eq!(text, expected);
     }
 }

@@ -43,7 +43,7 @@ use tokio_util::{
 use tracing::{debug, warn};
 
 use self::{
-    clients::Listed,
+    clients::ClientRegistration,
     service::{Peer, Service},
     socket::Plain,
 };
@@ -72,27 +72,37 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Connection limits for clients, for peers, and for metrics and health. Each kind has its own share of file
 /// descriptors, so clients cannot lock out peers or probes.
-static CONNECTION_LIMITS: LazyLock<[Arc<Semaphore>; 3]> = LazyLock::new(|| {
+static CONNECTION_LIMITS: LazyLock<ConnectionLimits> = LazyLock::new(|| {
     let eighth = files::for_connections() / 8;
-    [6 * eighth, eighth, eighth]
-        .map(|files| Arc::new(Semaphore::new(files.clamp(1, MAX_CONNECTIONS))))
+    let limit = |files: usize| Arc::new(Semaphore::new(files.clamp(1, MAX_CONNECTIONS)));
+    ConnectionLimits {
+        clients: limit(6 * eighth),
+        peers: limit(eighth),
+        others: limit(eighth),
+    }
 });
+
+struct ConnectionLimits {
+    clients: Arc<Semaphore>,
+    peers: Arc<Semaphore>,
+    others: Arc<Semaphore>,
+}
 
 /// Open client connections, without and with TLS. During a TLS migration, this shows whether clients still use the old
 /// mode.
-static CLIENTS: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
+static CLIENT_CONNECTIONS: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
 /// How many connections clients have open, with TLS or without.
 pub fn count_clients(secured: bool) -> u64 {
-    CLIENTS[usize::from(secured)].load(Relaxed)
+    CLIENT_CONNECTIONS[usize::from(secured)].load(Relaxed)
 }
 
-/// Counts a connection in [`CLIENTS`] until it is dropped.
+/// Counts a connection in [`CLIENT_CONNECTIONS`] until it is dropped.
 struct ConnectionGuard(&'static AtomicU64);
 
 impl ConnectionGuard {
     fn new(secured: bool) -> Self {
-        let count = &CLIENTS[usize::from(secured)];
+        let count = &CLIENT_CONNECTIONS[usize::from(secured)];
         count.fetch_add(1, Relaxed);
         Self(count)
     }
@@ -136,10 +146,11 @@ pub async fn serve(
         stop: stop.clone(),
     });
     let limit = match name {
-        CLIENT => &CONNECTION_LIMITS[0],
-        PEER => &CONNECTION_LIMITS[1],
-        _ => &CONNECTION_LIMITS[2],
+        CLIENT => &CONNECTION_LIMITS.clients,
+        PEER => &CONNECTION_LIMITS.peers,
+        _ => &CONNECTION_LIMITS.others,
     };
+
     let connections = TaskTracker::new();
     while let Ok(permit) = Arc::clone(limit).acquire_owned().await {
         tokio::select! {
@@ -153,6 +164,7 @@ pub async fn serve(
             },
         }
     }
+
     drop(bound);
     connections.close();
     // Endless streams, such as watches, are cut off after this timeout.
@@ -176,9 +188,13 @@ impl Listener {
         remote: Option<SocketAddr>,
         permit: OwnedSemaphorePermit,
     ) {
-        let local = self.options.names_local.then(|| socket::local_of(&stream));
+        let local = self
+            .options
+            .names_local
+            .then(|| socket::local_address(&stream));
         let service = Service::new(&self.routes, Peer::plain(remote, local.flatten()));
-        let (listener, client) = (Arc::clone(self), service.client.clone());
+        let listener = Arc::clone(self);
+        let client = service.client.clone();
         let task = connections.spawn(async move {
             listener.serve(stream, service).await;
             drop(permit);
@@ -199,13 +215,15 @@ impl Listener {
         let Some((stream, opening)) = opened else {
             return;
         };
+
         let secured = service.peer.secured;
-        let _open = (self.name == CLIENT).then(|| ConnectionGuard::new(secured));
-        let _listed = match &stream {
+        let _counted = (self.name == CLIENT).then(|| ConnectionGuard::new(secured));
+        let _registration = match &stream {
             Either::Right(stream) if self.name == CLIENT => Acceptor::name_and_ca_of(stream)
-                .map(|names| Listed::new(names, service.peer.remote)),
+                .map(|names| ClientRegistration::new(names, service.peer.remote)),
             _ => None,
         };
+
         let ended = if opening == PREFACE {
             // In a task of its own: the connection's task would lock the channel each time that it is polled.
             let stop =
@@ -246,6 +264,7 @@ impl Listener {
                 Either::Right(Box::new(stream))
             }
         };
+
         match read_opening(&mut stream).await {
             Ok(opening) => Some((stream, opening)),
             Err(error) => {
@@ -258,20 +277,20 @@ impl Listener {
 
 /// Reads until it is clear whether the client uses HTTP/2.
 async fn read_opening(stream: &mut Stream) -> std::io::Result<Bytes> {
-    let mut read = [0; PREFACE.len()];
+    let mut opening = [0; PREFACE.len()];
     let mut length = 0;
-    while length < read.len() && read[..length] == PREFACE[..length] {
-        let more = stream.read(&mut read[length..]);
-        let more = match length {
-            0 => more.await?,
-            _ => timeout(HEADER_TIMEOUT, more).await??,
+    while length < opening.len() && opening[..length] == PREFACE[..length] {
+        let read = stream.read(&mut opening[length..]);
+        let count = match length {
+            0 => read.await?,
+            _ => timeout(HEADER_TIMEOUT, read).await??,
         };
-        if more == 0 {
+        if count == 0 {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
-        length += more;
+        length += count;
     }
-    Ok(Bytes::copy_from_slice(&read[..length]))
+    Ok(Bytes::copy_from_slice(&opening[..length]))
 }
 
 /// Waits until the server is stopped or the sender is dropped.
@@ -323,10 +342,10 @@ mod tests {
     use super::*;
 
     /// More than the buffers of both sides.
-    const PIECE: usize = 1 << 20;
+    const CHUNK_BYTES: usize = 1 << 20;
 
     #[tokio::test]
-    async fn a_client_that_does_not_read_is_disconnected_after_the_write_timeout() {
+    async fn write_timeout_disconnects_stalled_client() {
         let options = Options {
             max_concurrent_streams: 10,
             keepalive_interval: Duration::from_secs(7200),
@@ -341,20 +360,23 @@ mod tests {
             panic!("no port")
         };
         let address = listener.local_addr().unwrap();
+
         // The channel closes when the connection drops the body.
-        let (alive, mut ended) = mpsc::channel::<()>(1);
+        let (body_alive, mut body_dropped) = mpsc::channel::<()>(1);
         let endless = move || {
-            let alive = alive.clone();
-            let pieces = tokio_stream::iter(std::iter::repeat_with(move || {
-                let _of = &alive;
-                Ok::<_, Infallible>(Bytes::from(vec![0; PIECE]))
+            let body_alive = body_alive.clone();
+            let chunks = tokio_stream::iter(std::iter::repeat_with(move || {
+                let _held = &body_alive;
+                Ok::<_, Infallible>(Bytes::from(vec![0; CHUNK_BYTES]))
             }));
-            async move { Body::from_stream(pieces) }
+            async move { Body::from_stream(chunks) }
         };
         let router = Router::new().route("/", get(endless));
         let (stop, stopped) = watch::channel(false);
         let server = serve(bound, "test", TlsMode::Plain, router, options, stopped);
         let server = tokio::spawn(server);
+
+        // The client reads one byte of an endless response, and no more.
         let mut client = TcpStream::connect(address).await.unwrap();
         client
             .write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
@@ -362,11 +384,12 @@ mod tests {
             .unwrap();
         let mut first = [0; 1];
         client.read_exact(&mut first).await.unwrap();
+
         // The route itself holds one sender; the body's goes with the connection.
         stop.send(true).unwrap();
         server.await.unwrap();
-        let ended = timeout(Duration::from_secs(60), ended.recv()).await;
-        assert_eq!(ended.unwrap(), None);
+        let body_dropped = timeout(Duration::from_secs(60), body_dropped.recv()).await;
+        assert_eq!(body_dropped.unwrap(), None);
         drop(client);
     }
 }

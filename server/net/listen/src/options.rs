@@ -46,16 +46,17 @@ impl Options {
     /// Options for client and metrics ports, without the ping policy.
     pub fn of(config: &Config) -> Self {
         // As in etcd, if either flag is zero, Go's defaults apply to both.
-        let (interval, answer) = (config.keepalive_interval, config.keepalive_timeout);
-        let (interval, answer) = if interval.is_zero() || answer.is_zero() {
+        let interval = config.keepalive_interval;
+        let timeout = config.keepalive_timeout;
+        let (interval, timeout) = if interval.is_zero() || timeout.is_zero() {
             (KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT)
         } else {
-            (interval, answer)
+            (interval, timeout)
         };
         Self {
             max_concurrent_streams: config.max_concurrent_streams,
             keepalive_interval: interval,
-            keepalive_timeout: answer,
+            keepalive_timeout: timeout,
             reuse_port: config.reuse_port,
             names_local: config.tracing.is_some(),
             write_timeout: None,

@@ -18,13 +18,13 @@ const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
 
 /// The endpoints.
 pub fn router() -> Router {
-    let of_heap = |kind| any(move |query: RawQuery| heap_profile(kind, query));
+    let heap_route = |kind| any(move |query: RawQuery| heap_profile(kind, query));
     Router::new()
         .route("/debug/pprof/", any(index))
         .route("/debug/pprof/cmdline", any(cmdline))
         .route("/debug/pprof/profile", any(cpu_profile))
-        .route("/debug/pprof/heap", of_heap(heap::Kind::InUse))
-        .route("/debug/pprof/allocs", of_heap(heap::Kind::Allocated))
+        .route("/debug/pprof/heap", heap_route(heap::Kind::InUse))
+        .route("/debug/pprof/allocs", heap_route(heap::Kind::Allocated))
         .route("/debug/pprof/{name}", any(unknown_profile))
 }
 
@@ -46,8 +46,8 @@ async fn cmdline() -> Response {
     let arguments: Vec<String> = std::env::args_os()
         .map(|argument| argument.to_string_lossy().into_owned())
         .collect();
-    let kind = "text/plain; charset=utf-8";
-    let headers = [(header::CONTENT_TYPE, kind), (NO_SNIFF, "nosniff")];
+    let content_type = "text/plain; charset=utf-8";
+    let headers = [(header::CONTENT_TYPE, content_type), (NO_SNIFF, "nosniff")];
     (headers, arguments.join("\0")).into_response()
 }
 
@@ -58,7 +58,7 @@ async fn unknown_profile() -> Response {
 async fn cpu_profile(query: RawQuery) -> Response {
     let query = query.0.unwrap_or_default();
     match cpu::take(parameter(&query, "seconds")).await {
-        Ok(profile) => file("profile", profile),
+        Ok(profile) => attachment("profile", profile),
         Err(error) => {
             let text = format!("Could not enable CPU profiling: {}", format_error(&error));
             error_response(StatusCode::INTERNAL_SERVER_ERROR, text)
@@ -68,14 +68,14 @@ async fn cpu_profile(query: RawQuery) -> Response {
 
 async fn heap_profile(kind: heap::Kind, query: RawQuery) -> Response {
     let query = query.0.unwrap_or_default();
-    let is_asked = |name| parameter(&query, name).is_some_and(|value| value != "0");
-    if is_asked("seconds") || is_asked("debug") {
+    let is_set = |name| parameter(&query, name).is_some_and(|value| value != "0");
+    if is_set("seconds") || is_set("debug") {
         let text = "this server has no profile of a time span and none as text: leave out \
                     ?seconds= and ?debug=, and let `go tool pprof -base` compare two profiles";
         return pprof_error(StatusCode::BAD_REQUEST, text.to_owned());
     }
     match heap::take(kind).await {
-        Ok(profile) => file(kind.name(), profile),
+        Ok(profile) => attachment(kind.name(), profile),
         Err(error) => {
             let text = format!("Could not take a heap profile: {}", format_error(&error));
             error_response(StatusCode::INTERNAL_SERVER_ERROR, text)
@@ -86,7 +86,7 @@ async fn heap_profile(kind: heap::Kind, query: RawQuery) -> Response {
 /// The first value of a parameter.
 fn parameter<'a>(query: &'a str, name: &str) -> Option<&'a str> {
     let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-    pairs.find(|(of, _)| *of == name).map(|(_, value)| value)
+    pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
 }
 
 fn pprof_error(status: StatusCode, text: String) -> Response {
@@ -96,7 +96,7 @@ fn pprof_error(status: StatusCode, text: String) -> Response {
     response
 }
 
-fn file(name: &str, profile: Vec<u8>) -> Response {
+fn attachment(name: &str, profile: Vec<u8>) -> Response {
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (

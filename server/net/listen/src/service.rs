@@ -55,7 +55,7 @@ impl Service {
         &self,
         mut request: Request<Body>,
     ) -> impl Future<Output = Response<Body>> + use<> {
-        self.peer.put_into(request.extensions_mut());
+        self.peer.add_to_extensions(request.extensions_mut());
         let response = self.router.clone().oneshot(request);
         async move {
             let Ok(response) = response.await;
@@ -88,7 +88,7 @@ impl http2::Service for Service {
 
     fn count_response(&self, bytes: usize) -> Option<Arc<dyn Receipt>> {
         let unread = self.client.as_ref()?.count_response(bytes)?;
-        Some(Arc::new(Counted(unread)))
+        Some(Arc::new(CountedResponse(unread)))
     }
 
     fn count_small_responses(&self, bytes: usize) -> usize {
@@ -97,9 +97,9 @@ impl http2::Service for Service {
     }
 }
 
-struct Counted(UnreadResponse);
+struct CountedResponse(UnreadResponse);
 
-impl Receipt for Counted {
+impl Receipt for CountedResponse {
     fn record_sent(&self, bytes: usize) {
         self.0.record_read(bytes);
     }
@@ -128,7 +128,7 @@ impl Peer {
         }
     }
 
-    fn put_into(&self, extensions: &mut Extensions) {
+    fn add_to_extensions(&self, extensions: &mut Extensions) {
         if let Some(remote) = self.remote {
             extensions.insert(Remote(remote));
         }

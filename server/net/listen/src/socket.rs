@@ -39,16 +39,19 @@ pub fn bind(url: &Url, options: Options) -> anyhow::Result<BoundSockets> {
             UnixListener::bind(path).with_context(|| format!("could not listen on {url}"))?;
         return Ok(BoundSockets::Unix(listener));
     }
+
     let (Some(host), Some(port)) = (url.host_str(), url.port_or_known_default()) else {
         bail!("{url} has no host and port to listen on");
     };
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    let addresses = (host, port).to_socket_addrs();
-    let addresses = addresses.with_context(|| format!("could not find the address of {url}"))?;
+    let addresses = (host, port)
+        .to_socket_addrs()
+        .with_context(|| format!("could not find the address of {url}"))?;
     // Use one address, as Go's net.Listen does: the first IPv4 address, if there is one.
     let address = addresses
         .min_by_key(SocketAddr::is_ipv6)
         .with_context(|| format!("{url} has no address"))?;
+
     let listener = bind_tcp(address, options.reuse_port).with_context(|| {
         format!("could not listen on {url}; is another server running on that port?")
     })?;
@@ -63,13 +66,13 @@ pub fn bind_tcp(mut address: SocketAddr, reuse_port: bool) -> std::io::Result<Tc
         address.set_ip(ip);
     }
     if address.ip().is_unspecified() {
-        let both = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
-        let bound = bind_one(both, reuse_port);
-        let missing = |error: &std::io::Error| {
+        let dual_stack = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
+        let bound = bind_one(dual_stack, reuse_port);
+        let lacks_ipv6 = |error: &std::io::Error| {
             let code = error.raw_os_error().map(Errno::from_raw_os_error);
             matches!(code, Some(Errno::AFNOSUPPORT | Errno::ADDRNOTAVAIL))
         };
-        if address.is_ipv6() || !bound.as_ref().is_err_and(missing) {
+        if address.is_ipv6() || !bound.as_ref().is_err_and(lacks_ipv6) {
             return bound;
         }
     }
@@ -120,7 +123,7 @@ pub(super) async fn accept(
 }
 
 /// The local address of a connection.
-pub(super) fn local_of(stream: &Plain) -> Option<Local> {
+pub(super) fn local_address(stream: &Plain) -> Option<Local> {
     match stream {
         Either::Left(stream) => stream.local_addr().ok().map(Local::from),
         Either::Right(stream) => {

@@ -30,6 +30,7 @@ pub(crate) fn serve(address: &str) -> io::Result<()> {
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
+
     let accept = async move {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         loop {
@@ -42,6 +43,7 @@ pub(crate) fn serve(address: &str) -> io::Result<()> {
             }
         }
     };
+
     thread::Builder::new()
         .name("failpoints".to_owned())
         .spawn(move || {
@@ -55,18 +57,19 @@ pub(crate) fn serve(address: &str) -> io::Result<()> {
 
 async fn serve_connection(stream: TcpStream) {
     // Held until the response is sent: the failpoint that it sets may kill the process at once.
-    let answering = Rc::new(Cell::new(None));
+    let crash_delay = Rc::new(Cell::new(None));
     let service = service_fn(|request| {
-        let answering = Rc::clone(&answering);
+        let crash_delay = Rc::clone(&crash_delay);
         async move {
-            let (method, name, body) = match read(request).await {
+            let (method, name, body) = match read_request(request).await {
                 Ok(request) => request,
-                Err(answer) => return Ok(answer),
+                Err(response) => return Ok(response),
             };
-            answering.set(Some(CrashDelay::begin()));
+            crash_delay.set(Some(CrashDelay::begin()));
             Ok::<_, Infallible>(handle(&method, &name, &body))
         }
     });
+
     let mut server = http1::Builder::new();
     // A client that has disconnected needs no response.
     let _ = server
@@ -77,11 +80,16 @@ async fn serve_connection(stream: TcpStream) {
 
 type HttpResponse = Response<Full<Bytes>>;
 
-async fn read(request: Request<Incoming>) -> Result<(Method, String, String), HttpResponse> {
+/// Reads the method, the name of the failpoint, and the body.
+async fn read_request(
+    request: Request<Incoming>,
+) -> Result<(Method, String, String), HttpResponse> {
     let (head, body) = request.into_parts();
     let name = head.uri.path().trim_start_matches('/').to_owned();
-    let body = Limited::new(body, MAX_BODY_BYTES).collect().await;
-    let body = body.map(|body| String::from_utf8_lossy(&body.to_bytes()).into_owned());
+    let body = Limited::new(body, MAX_BODY_BYTES)
+        .collect()
+        .await
+        .map(|body| String::from_utf8_lossy(&body.to_bytes()).into_owned());
     match body {
         Ok(body) => Ok((head.method, name, body)),
         Err(_) => Err(error_response(
@@ -103,10 +111,10 @@ fn handle(method: &Method, name: &str, body: &str) -> HttpResponse {
             ),
         },
         _ => {
-            let mut answer = error_response(StatusCode::METHOD_NOT_ALLOWED, "Method not allowed");
+            let mut response = error_response(StatusCode::METHOD_NOT_ALLOWED, "Method not allowed");
             let allowed = hyper::header::HeaderValue::from_static("GET, PUT, DELETE");
-            answer.headers_mut().insert(ALLOW, allowed);
-            answer
+            response.headers_mut().insert(ALLOW, allowed);
+            response
         }
     }
 }
@@ -158,9 +166,9 @@ fn get(name: &str) -> HttpResponse {
 }
 
 fn text_response(code: StatusCode, text: String) -> HttpResponse {
-    let mut answer = Response::new(Full::from(text));
-    *answer.status_mut() = code;
-    answer
+    let mut response = Response::new(Full::from(text));
+    *response.status_mut() = code;
+    response
 }
 
 /// An error response in the format of Go's `http.Error`.

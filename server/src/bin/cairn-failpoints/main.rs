@@ -32,11 +32,11 @@ fn main() -> ExitCode {
 /// Applies the `GOFAIL_*` environment variables.
 fn apply_environment() -> Result<(), String> {
     if let Ok(text) = std::env::var("GOFAIL_FAILPOINTS") {
-        let pairs = failpoint::split(&text);
-        let pairs = pairs.map_err(|part| format!("GOFAIL_FAILPOINTS: bad failpoint {part:?}"))?;
+        let pairs = failpoint::split(&text)
+            .map_err(|part| format!("GOFAIL_FAILPOINTS: bad failpoint {part:?}"))?;
         for (name, terms) in pairs {
-            let result = failpoint::set_terms(name, terms);
-            result.map_err(|error| format!("GOFAIL_FAILPOINTS: {name}={terms}: {error}"))?;
+            failpoint::set_terms(name, terms)
+                .map_err(|error| format!("GOFAIL_FAILPOINTS: {name}={terms}: {error}"))?;
         }
     }
     match std::env::var("GOFAIL_HTTP") {

@@ -100,7 +100,7 @@ impl Engines {
         Ok(match &source.content {
             Content::Database(database) => {
                 let engine = RocksEngine::build(&self.folder, index, options)?;
-                state::import(&engine, &Tables(database))
+                state::import(&engine, &Buckets(database))
                     .with_context(|| format!("could not take over {}", source.path.display()))?;
                 engine
             }
@@ -152,7 +152,7 @@ enum Content {
 }
 
 impl Source {
-    /// Opens and verifies a database (see [`verify`]) or a folder with engine files.
+    /// Opens and verifies a database (its checksum, or else its pages) or a folder with engine files.
     ///
     /// # Errors
     /// The data is damaged, or the file is not etcd's.
@@ -163,7 +163,7 @@ impl Source {
         } else {
             let database = open(path)?;
             verify(&database, path)?;
-            let applied = applied_in(&database)?;
+            let applied = require_applied(&database)?;
             (Content::Database(database), applied)
         };
         Ok(Self {
@@ -178,7 +178,7 @@ impl Source {
     /// # Errors
     /// It ends with another entry.
     pub fn check_index(&self, index: u64) -> anyhow::Result<()> {
-        ends_at(self.applied, index).with_context(|| self.path.display().to_string())
+        check_last_index(self.applied, index).with_context(|| self.path.display().to_string())
     }
 }
 
@@ -191,22 +191,22 @@ impl Source {
 pub fn check_sent(file: &Path, index: u64) -> anyhow::Result<()> {
     let database = open(file)?;
     database.check()?;
-    ends_at(applied_in(&database)?, index)
+    check_last_index(require_applied(&database)?, index)
 }
 
-fn ends_at(applied: Applied, index: u64) -> anyhow::Result<()> {
-    let found = applied.index;
+fn check_last_index(applied: Applied, index: u64) -> anyhow::Result<()> {
+    let last = applied.index;
     ensure!(
-        found == index,
-        "the database ends with entry {found}, but should end with {index}"
+        last == index,
+        "the database ends with entry {last}, but should end with {index}"
     );
     Ok(())
 }
 
 /// etcd's database as a source of rows.
-struct Tables<'a>(&'a Database<File>);
+struct Buckets<'a>(&'a Database<File>);
 
-impl BucketSource for Tables<'_> {
+impl BucketSource for Buckets<'_> {
     type Error = bolt::Error;
 
     fn buckets(&self) -> Result<Vec<Vec<u8>>, bolt::Error> {
@@ -240,17 +240,19 @@ pub fn inspect_etcd(file: &Path) -> anyhow::Result<EtcdDatabase> {
     if opened.metadata()?.len() == 0 {
         return Ok(EtcdDatabase::Nothing("it is empty"));
     }
+
     let inspect = || -> anyhow::Result<EtcdDatabase> {
         let database = Database::open(opened)?;
-        let applied = meta_of(&database)?;
+        let applied = read_applied(&database)?;
         if let Some(applied) = applied.filter(|applied| applied.index > 0) {
             return Ok(EtcdDatabase::State(applied));
         }
         match database.rows(b"key")?.next().transpose()? {
             None => Ok(EtcdDatabase::Nothing("no entry was applied to it")),
-            Some(_) => applied_in(&database).map(EtcdDatabase::State),
+            Some(_) => require_applied(&database).map(EtcdDatabase::State),
         }
     };
+
     inspect().or_else(|error| {
         let cause = error
             .chain()
@@ -288,7 +290,7 @@ pub struct DatabaseSummary {
     /// The number of rows in all buckets.
     pub rows: u64,
     /// Whether it has a checksum. Otherwise only the consistency of its pages was checked.
-    pub summed: bool,
+    pub has_checksum: bool,
 }
 
 /// Reads all of etcd's database `file`, and changes nothing.
@@ -297,7 +299,7 @@ pub struct DatabaseSummary {
 /// The file is damaged or unreadable.
 pub fn check(file: &Path) -> anyhow::Result<DatabaseSummary> {
     let database = open(file)?;
-    let summed = verify(&database, file)?;
+    let has_checksum = verify(&database, file)?;
     let buckets = database.buckets()?;
     let mut rows = 0;
     for bucket in &buckets {
@@ -307,10 +309,10 @@ pub fn check(file: &Path) -> anyhow::Result<DatabaseSummary> {
         }
     }
     Ok(DatabaseSummary {
-        applied: applied_in(&database)?.index,
+        applied: require_applied(&database)?.index,
         buckets: buckets.len(),
         rows,
-        summed,
+        has_checksum,
     })
 }
 
@@ -319,13 +321,14 @@ pub fn check(file: &Path) -> anyhow::Result<DatabaseSummary> {
 ///
 /// # Errors
 /// The file is damaged. The error says what to do.
-pub fn verify(database: &Database<File>, path: &Path) -> anyhow::Result<bool> {
-    let summed = File::open(path).and_then(|file| has_intact_sum(&file));
-    let summed = summed.with_context(|| damage_error(path))?;
-    if !summed {
+fn verify(database: &Database<File>, path: &Path) -> anyhow::Result<bool> {
+    let has_checksum = File::open(path)
+        .and_then(|file| has_intact_sum(&file))
+        .with_context(|| damage_error(path))?;
+    if !has_checksum {
         database.check().with_context(|| damage_error(path))?;
     }
-    Ok(summed)
+    Ok(has_checksum)
 }
 
 fn damage_error(path: &Path) -> Damaged {
@@ -336,11 +339,11 @@ fn damage_error(path: &Path) -> Damaged {
     ))
 }
 
-fn applied_in(database: &Database<File>) -> anyhow::Result<Applied> {
-    meta_of(database)?.context("it has no applied index; is it an etcd database?")
+fn require_applied(database: &Database<File>) -> anyhow::Result<Applied> {
+    read_applied(database)?.context("it has no applied index; is it an etcd database?")
 }
 
-fn meta_of(database: &Database<File>) -> anyhow::Result<Option<Applied>> {
+fn read_applied(database: &Database<File>) -> anyhow::Result<Option<Applied>> {
     let meta: Result<Vec<_>, _> = database.rows(b"meta")?.collect();
     Ok(state::applied_of(&meta?))
 }

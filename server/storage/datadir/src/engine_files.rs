@@ -20,12 +20,13 @@ use state::{Applied, Machine, Published};
 use crate::{ReceivedFile, SaveError, SavedSnapshot};
 
 /// The list of checksums, in the format of the list that comes before the files.
-const SUMS: &str = "CAIRN_SUMS";
+const CHECKSUMS_FILE: &str = "CAIRN_SUMS";
 /// Cache of an engine whose rows are read once.
 const CACHE_BYTES: usize = 8 << 20;
 /// Options for a state machine that applies no entries.
 const READ_ONLY: state::Options = state::Options {
     member_id: 0,
+    // No quota.
     quota_bytes: -1,
     max_learners: usize::MAX,
     min_lease_ttl: 1,
@@ -60,8 +61,9 @@ pub fn read_checkpoint(
 /// # Errors
 /// The disk or the sink fails.
 pub fn send(checkpoint: &Checkpoint, mut sink: impl Write) -> io::Result<()> {
-    let files = checkpoint.files()?.into_iter();
-    let files: Vec<_> = files
+    let files: Vec<_> = checkpoint
+        .files()?
+        .into_iter()
         .map(|(name, bytes)| ListedFile { name, bytes })
         .collect();
     peer::write_list(&files, &mut sink)?;
@@ -86,34 +88,39 @@ pub fn receive(
 ) -> Result<SavedSnapshot, SaveError> {
     /// Bytes received between two checks of the free space.
     const SPACE_CHECK_BYTES: u64 = 16 << 20;
+
     let files = peer::read_list(source)?;
     let unknown = files.iter().find(|file| !engine::is_file_name(&file.name));
     if let Some(unknown) = unknown {
         return Err(anyhow::anyhow!("{} is no file of an engine", unknown.name).into());
     }
+
     let bytes = files.iter().map(|file| file.bytes).sum();
-    let (mut left, mut checked_at, mut sync) = (bytes, u64::MAX, Duration::ZERO);
-    let mut sums = Vec::new();
+    let mut remaining = bytes;
+    let mut remaining_at_last_check = u64::MAX;
+    let mut sync = Duration::ZERO;
+    let mut checksums = Vec::new();
     for file in &files {
         let mut target = ReceivedFile::new(File::create_new(folder.join(&file.name))?);
-        let sum = peer::read_content(source, file.bytes, |chunk| {
-            if checked_at - left >= SPACE_CHECK_BYTES {
-                checked_at = left;
-                check_space(left)?;
+        let checksum = peer::read_content(source, file.bytes, |chunk| {
+            if remaining_at_last_check - remaining >= SPACE_CHECK_BYTES {
+                remaining_at_last_check = remaining;
+                check_space(remaining)?;
             }
-            left -= chunk.len() as u64;
+            remaining -= chunk.len() as u64;
             target.append(chunk)
         })?;
         sync += target.finish()?;
-        sums.push((file, sum));
+        checksums.push((file, checksum));
     }
     ensure_end(source)?;
+
     let mut text = String::new();
-    for (file, sum) in sums {
-        text += &format!("{sum:08x} {} {}\n", file.bytes, file.name);
+    for (file, checksum) in checksums {
+        text += &format!("{checksum:08x} {} {}\n", file.bytes, file.name);
     }
     failpoint::SNAP_BEFORE_BODY_SYNC.hit();
-    let mut list = File::create_new(folder.join(SUMS))?;
+    let mut list = File::create_new(folder.join(CHECKSUMS_FILE))?;
     list.write_all(text.as_bytes())?;
     list.sync_all().map_err(SaveError::of_sync)?;
     engine::complete_checkpoint(folder).map_err(|error| match error.kind() {
@@ -162,39 +169,46 @@ pub fn check(folder: &Path) -> anyhow::Result<FilesSummary> {
 /// # Errors
 /// A file is missing or differs.
 pub fn verify(folder: &Path) -> anyhow::Result<Applied> {
-    let sums = fs::read_to_string(folder.join(SUMS)).context("could not read its checksums")?;
-    ensure!(!sums.is_empty(), "its list of checksums is empty");
-    for line in sums.lines() {
+    let checksums =
+        fs::read_to_string(folder.join(CHECKSUMS_FILE)).context("could not read its checksums")?;
+    ensure!(!checksums.is_empty(), "its list of checksums is empty");
+    for line in checksums.lines() {
         let mut parts = line.splitn(3, ' ');
         let mut part = || parts.next().context("its list of checksums is damaged");
-        let (sum, bytes, name) = (part()?, part()?, part()?);
+        let checksum = part()?;
+        let bytes = part()?;
+        let name = part()?;
         ensure!(
             engine::is_file_name(name),
             "its list of checksums names {name:?}"
         );
+
         let file = folder.join(name);
         ensure!(file.exists(), "{name} is missing");
-        let found = sum_of(&file).with_context(|| name.to_owned())?;
+        let (actual_checksum, actual_bytes) =
+            checksum_and_length(&file).with_context(|| name.to_owned())?;
         ensure!(
-            (sum, bytes) == (&format!("{:08x}", found.0), &found.1.to_string()),
+            (checksum, bytes) == (&format!("{actual_checksum:08x}"), &actual_bytes.to_string()),
             "{name} differs from its checksum"
         );
     }
+
     let state = state::persisted(&open(folder)?)?;
     Ok(state.context("the engine's files hold no state")?.applied)
 }
 
 /// Checksum and length of a file.
-fn sum_of(path: &Path) -> io::Result<(u32, u64)> {
+fn checksum_and_length(path: &Path) -> io::Result<(u32, u64)> {
     let mut file = File::open(path)?;
     let mut chunk = vec![0; 1 << 20];
-    let (mut sum, mut bytes) = (0, 0);
+    let mut checksum = 0;
+    let mut bytes = 0;
     loop {
         match file.read(&mut chunk)? {
-            0 => return Ok((sum, bytes)),
-            n => {
-                sum = crc32c::crc32c_append(sum, &chunk[..n]);
-                bytes += n as u64;
+            0 => return Ok((checksum, bytes)),
+            count => {
+                checksum = crc32c::crc32c_append(checksum, &chunk[..count]);
+                bytes += count as u64;
             }
         }
     }
@@ -209,7 +223,7 @@ mod tests {
     use super::*;
 
     /// The files of an engine with one entry, as they are sent.
-    fn sent(root: &Path) -> Vec<u8> {
+    fn send_engine_files(root: &Path) -> Vec<u8> {
         let engine = RocksEngine::open(&root.join("engine"), &engine::Options::default());
         let engine = Arc::new(engine.unwrap());
         let mut machine = Machine::open(Arc::clone(&engine), READ_ONLY).unwrap();
@@ -226,26 +240,32 @@ mod tests {
         sent
     }
 
-    fn received(root: &Path, mut sent: &[u8], free: u64) -> Result<SavedSnapshot, SaveError> {
+    fn receive_with_free_bytes(
+        root: &Path,
+        mut sent: &[u8],
+        free: u64,
+    ) -> Result<SavedSnapshot, SaveError> {
         let folder = root.join("received");
         let _ = fs::remove_dir_all(&folder);
         fs::create_dir(&folder).unwrap();
-        receive(&mut sent, &folder, |left| {
-            ensure!(left <= free, "no room for {left} bytes");
+        receive(&mut sent, &folder, |remaining| {
+            ensure!(remaining <= free, "no room for {remaining} bytes");
             Ok(())
         })
     }
 
     #[test]
-    fn the_files_of_an_engine_are_received_whole_or_refused() {
-        let root = tempfile::tempdir().unwrap();
-        let root = root.path();
-        let sent = sent(root);
+    fn receive_refuses_incomplete_or_damaged_files() {
+        let temporary = tempfile::tempdir().unwrap();
+        let root = temporary.path();
+        let sent = send_engine_files(root);
         let mut damaged = sent.clone();
         *damaged.last_mut().unwrap() ^= 1;
         let mut foreign = Vec::new();
         let name = "CURRENT".to_owned();
         peer::write_list(&[ListedFile { name, bytes: 0 }], &mut foreign).unwrap();
+
+        // The stream, the free bytes of the disk, and a part of the expected error.
         for (sent, free, expected) in [
             (&sent[..sent.len() - 1], u64::MAX, "fill whole buffer"),
             (&[&sent[..], b"x"].concat(), u64::MAX, "more than its files"),
@@ -253,29 +273,33 @@ mod tests {
             (&foreign, u64::MAX, "is no file of an engine"),
             (&sent, 10, "no room for"),
         ] {
-            let error = received(root, sent, free).err().unwrap().to_string();
+            let error = receive_with_free_bytes(root, sent, free)
+                .err()
+                .unwrap()
+                .to_string();
             assert!(error.contains(expected), "{error}");
         }
-        received(root, &sent, u64::MAX).unwrap();
+
+        receive_with_free_bytes(root, &sent, u64::MAX).unwrap();
         let folder = root.join("received");
         assert_eq!(check(&folder).unwrap().applied.index, 1);
         assert_eq!(verify(&folder).unwrap().index, 1);
     }
 
     #[test]
-    fn received_files_that_changed_on_the_disk_are_not_used() {
-        let root = tempfile::tempdir().unwrap();
-        let root = root.path();
-        received(root, &sent(root), u64::MAX).unwrap();
+    fn verify_detects_change_in_any_file() {
+        let temporary = tempfile::tempdir().unwrap();
+        let root = temporary.path();
+        receive_with_free_bytes(root, &send_engine_files(root), u64::MAX).unwrap();
         let folder = root.join("received");
         for entry in fs::read_dir(&folder).unwrap() {
             let path = entry.unwrap().path();
-            let whole = fs::read(&path).unwrap();
-            let mut changed = whole.clone();
-            changed[whole.len() / 2] ^= 1;
+            let original = fs::read(&path).unwrap();
+            let mut changed = original.clone();
+            changed[original.len() / 2] ^= 1;
             fs::write(&path, changed).unwrap();
             assert!(verify(&folder).is_err(), "{}", path.display());
-            fs::write(&path, whole).unwrap();
+            fs::write(&path, original).unwrap();
         }
         verify(&folder).unwrap();
     }

@@ -60,7 +60,7 @@ fn fault_of(error: &(dyn Error + 'static)) -> Fault {
     if let Some(error) = error.downcast_ref::<io::Error>() {
         return match error.get_ref() {
             // An error chain skips the error inside an `io::Error`, and continues with its source.
-            Some(held) => fault_of(held),
+            Some(inner) => fault_of(inner),
             None => engine::fault_of(error),
         };
     }
@@ -69,7 +69,7 @@ fn fault_of(error: &(dyn Error + 'static)) -> Fault {
     let is_damage = error.is::<Damaged>()
         || log.is_some_and(wal::Error::is_damage)
         || matches!(raft, Some(consensus::Error::LogLost { .. }));
-    match (error.downcast_ref::<OpenError>(), of_engine(error)) {
+    match (error.downcast_ref::<OpenError>(), find_engine_error(error)) {
         _ if is_damage => Fault::Data,
         (Some(OpenError::Damaged { .. }), _) => Fault::Data,
         (Some(OpenError::Io { cause, .. }), _) => fault_of(cause),
@@ -79,8 +79,8 @@ fn fault_of(error: &(dyn Error + 'static)) -> Fault {
 }
 
 /// The engine error inside this error, if any.
-fn of_engine<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a EngineError> {
-    let of_store = |error: &'a mvcc::Error| match error {
+fn find_engine_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a EngineError> {
+    let from_store_error = |error: &'a mvcc::Error| match error {
         mvcc::Error::Engine(error) => Some(error),
         _ => None,
     };
@@ -91,9 +91,9 @@ fn of_engine<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a EngineError> {
         return Some(error);
     }
     if let Some(CopyError::<bolt::Error>::Store(error)) = error.downcast_ref() {
-        return of_store(error);
+        return from_store_error(error);
     }
-    let store = error.downcast_ref().and_then(of_store);
+    let store = error.downcast_ref().and_then(from_store_error);
     store.or_else(|| error.downcast_ref())
 }
 
@@ -105,7 +105,7 @@ mod tests {
 
     use super::*;
 
-    fn engine(fault: Fault) -> EngineError {
+    fn engine_error(fault: Fault) -> EngineError {
         EngineError {
             fault,
             ..EngineError::new("read a row", "it is bad")
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_says_nothing_twice() {
+    fn formatted_error_repeats_no_cause() {
         let missing = wal::Error::Io {
             action: "open",
             path: PathBuf::from("/log"),
@@ -124,7 +124,7 @@ mod tests {
             format_error(&error),
             "could not start: wal: cannot open /log: entity not found"
         );
-        let error = anyhow::Error::from(OpenError::Engine(engine(Fault::Data)));
+        let error = anyhow::Error::from(OpenError::Engine(engine_error(Fault::Data)));
         assert_eq!(
             format_error(&error.context("could not open the engine")),
             "could not open the engine: engine: could not read a row: it is bad"
@@ -132,13 +132,13 @@ mod tests {
     }
 
     #[test]
-    fn the_fault_is_found_in_any_wrapper() {
-        let copied = CopyError::<bolt::Error>::Store(engine(Fault::Data).into());
+    fn data_fault_is_found_through_wrappers() {
+        let copied = CopyError::<bolt::Error>::Store(engine_error(Fault::Data).into());
         for error in [
-            anyhow::Error::new(engine(Fault::Data)),
-            mvcc::Error::from(engine(Fault::Data)).into(),
-            state::Fatal::from(engine(Fault::Data)).into(),
-            OpenError::Engine(engine(Fault::Data)).into(),
+            anyhow::Error::new(engine_error(Fault::Data)),
+            mvcc::Error::from(engine_error(Fault::Data)).into(),
+            state::Fatal::from(engine_error(Fault::Data)).into(),
+            OpenError::Engine(engine_error(Fault::Data)).into(),
             io::Error::other(copied).into(),
             wal::Error::Gap {
                 path: PathBuf::new(),
@@ -157,20 +157,20 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_distinguished_from_other_faults() {
-        for (refused, expected) in [
+    fn errno_distinguishes_full_from_failed_disk() {
+        for (errno, expected) in [
             (Errno::NOSPC, Fault::FullDisk),
             (Errno::IO, Fault::FailedDisk),
             (Errno::ACCESS, Fault::Other),
         ] {
-            let error = anyhow::Error::new(io::Error::from(refused)).context("could not write x");
+            let error = anyhow::Error::new(io::Error::from(errno)).context("could not write x");
             assert_eq!(Failure::from(&error).fault, expected);
         }
-        let of_log = wal::Error::Io {
+        let log_error = wal::Error::Io {
             action: "write",
             path: PathBuf::new(),
             source: Errno::NOSPC.into(),
         };
-        assert_eq!(Failure::of(&of_log).fault, Fault::FullDisk);
+        assert_eq!(Failure::of(&log_error).fault, Fault::FullDisk);
     }
 }

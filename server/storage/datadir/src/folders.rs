@@ -38,13 +38,13 @@ pub fn folder_of(path: &Path) -> &Path {
 /// content.
 pub fn write_synced(folder: &Path, name: &str, content: &[u8]) -> anyhow::Result<()> {
     let path = folder.join(name);
-    let beside = folder.join(format!("{name}.tmp"));
+    let temporary = folder.join(format!("{name}.tmp"));
     let write = || -> io::Result<()> {
-        let mut file = File::create(&beside)?;
+        let mut file = File::create(&temporary)?;
         file.write_all(content)?;
         file.sync_all()?;
         failpoint::GUARD_BEFORE_RENAME.hit();
-        fs::rename(&beside, &path)?;
+        fs::rename(&temporary, &path)?;
         failpoint::GUARD_BEFORE_DIR_SYNC.hit();
         sync_folder(folder)
     };

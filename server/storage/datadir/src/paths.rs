@@ -73,8 +73,8 @@ pub fn has_data(config: &Config) -> anyhow::Result<bool> {
 }
 
 fn log_folder(config: &Config) -> PathBuf {
-    let beside = || config.data_dir.join(MEMBER).join(LOG);
-    config.wal_dir.clone().unwrap_or_else(beside)
+    let default_folder = || config.data_dir.join(MEMBER).join(LOG);
+    config.wal_dir.clone().unwrap_or_else(default_folder)
 }
 
 /// Whether a folder holds a WAL.

@@ -9,37 +9,37 @@ use std::{
 use peer::SnapshotForm;
 
 /// Suffix of a received database, as in etcd.
-const RECEIVED: &str = ".snap.db";
+const DATABASE_SUFFIX: &str = ".snap.db";
 /// Suffix of a folder with received engine files.
-const RECEIVED_FILES: &str = ".snap.engine";
+const ENGINE_FILES_SUFFIX: &str = ".snap.engine";
 /// Extension of a snapshot while it is being received.
 pub const PART: &str = "part";
 /// Prefixes of temporary files of etcd: received snapshots and defragmentations. etcd removes them when it starts.
-const UNFINISHED: [&str; 2] = ["tmp", "db.tmp"];
+const ETCD_TEMPORARY_PREFIXES: [&str; 2] = ["tmp", "db.tmp"];
 
 /// The path of the received snapshot that ends with the entry `index`.
 pub fn received_path(folder: &Path, index: u64, form: SnapshotForm) -> PathBuf {
-    let end = match form {
-        SnapshotForm::Database => RECEIVED,
-        SnapshotForm::EngineFiles => RECEIVED_FILES,
+    let suffix = match form {
+        SnapshotForm::Database => DATABASE_SUFFIX,
+        SnapshotForm::EngineFiles => ENGINE_FILES_SUFFIX,
     };
-    folder.join(format!("{index:016x}{end}"))
+    folder.join(format!("{index:016x}{suffix}"))
 }
 
 /// Lists received snapshots with their index: databases, and folders with engine files.
 pub fn list_received(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let mut found = Vec::new();
+    let mut snapshots = Vec::new();
     for path in list_folder(folder)? {
         let name = path.file_name().and_then(|name| name.to_str());
         let index = name.and_then(|name| {
-            let database = name.strip_suffix(RECEIVED);
-            database.or_else(|| name.strip_suffix(RECEIVED_FILES))
+            let database = name.strip_suffix(DATABASE_SUFFIX);
+            database.or_else(|| name.strip_suffix(ENGINE_FILES_SUFFIX))
         });
         if let Some(Ok(index)) = index.map(|index| u64::from_str_radix(index, 16)) {
-            found.push((index, path));
+            snapshots.push((index, path));
         }
     }
-    Ok(found)
+    Ok(snapshots)
 }
 
 /// Deletes the received snapshots in `folder` up to the index `applied`.
@@ -62,16 +62,16 @@ pub fn remove_parts(folder: &Path) -> io::Result<()> {
 
 /// Lists partial snapshots.
 pub fn list_partial(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let is_part = |path: &PathBuf| {
+    let is_partial = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().as_encoded_bytes();
-        let is_etcds = UNFINISHED
+        let is_etcd_temporary = ETCD_TEMPORARY_PREFIXES
             .iter()
-            .any(|begin| name.starts_with(begin.as_bytes()));
-        is_etcds || path.extension().is_some_and(|end| end == PART)
+            .any(|prefix| name.starts_with(prefix.as_bytes()));
+        is_etcd_temporary || path.extension().is_some_and(|extension| extension == PART)
     };
-    let mut found = list_folder(folder)?;
-    found.retain(is_part);
-    Ok(found)
+    let mut paths = list_folder(folder)?;
+    paths.retain(is_partial);
+    Ok(paths)
 }
 
 /// Lists a folder. A missing folder is empty.

@@ -68,6 +68,8 @@ impl ReceivedFile {
         }
     }
 
+    /// Writes bytes, and syncs when enough are unsynced.
+    ///
     /// The system reports a lost write only once, so the error of a sync is as fatal here as at the end.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), SaveError> {
         self.file.write_all(bytes)?;
@@ -104,12 +106,13 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_of_a_piece_is_fatal_and_a_full_disk_is_not() {
+    fn failed_sync_is_fatal_unlike_full_disk() {
         // It accepts writes and refuses syncs.
         let mut file = open("/dev/null");
         file.append(&vec![0; SYNC_BYTES - 1]).unwrap();
         let error = file.append(&[0]).unwrap_err();
         assert!(matches!(error, SaveError::NotSynced(_)));
+
         let error = open("/dev/full").append(&[0]).unwrap_err();
         assert!(matches!(error, SaveError::Refused(_)));
     }

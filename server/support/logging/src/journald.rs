@@ -10,7 +10,7 @@ use anyhow::Context;
 use serde_json::Value;
 
 /// The socket of the journal.
-const SOCKET: &str = "/run/systemd/journal/socket";
+const SOCKET_PATH: &str = "/run/systemd/journal/socket";
 /// The `SYSLOG_IDENTIFIER` if the process has no name.
 const PROGRAM: &str = "cairn";
 /// syslog priorities.
@@ -33,26 +33,28 @@ impl Journal {
     pub fn open() -> anyhow::Result<Self> {
         let connect = || {
             let socket = UnixDatagram::unbound()?;
-            socket.connect(SOCKET)?;
+            socket.connect(SOCKET_PATH)?;
             // A stalled journal must not block the server. The line goes to standard error instead.
             socket.set_nonblocking(true)?;
             io::Result::Ok(socket)
         };
         let socket = connect().with_context(|| {
-            format!("can't find journal ({SOCKET}): give other --log-outputs, as stderr")
+            format!("can't find journal ({SOCKET_PATH}): give other --log-outputs, as stderr")
         })?;
-        let program = std::env::args_os().next();
-        let program = program
+
+        let program = std::env::args_os()
+            .next()
             .as_deref()
-            .and_then(|path| Path::new(path).file_name());
-        let program = program.map(|name| name.to_string_lossy().into_owned());
+            .and_then(|path| Path::new(path).file_name())
+            .map(|name| name.to_string_lossy().into_owned());
         Ok(Self {
             socket,
             program: program.unwrap_or_else(|| PROGRAM.to_owned()),
         })
     }
 
-    fn entry(&self, line: &[u8]) -> Vec<u8> {
+    /// Encodes a log line as a datagram for the journal.
+    fn encode_entry(&self, line: &[u8]) -> Vec<u8> {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         let fields: Value = serde_json::from_slice(line).unwrap_or_default();
         let text = |name: &str| fields[name].as_str().unwrap_or_default();
@@ -62,8 +64,10 @@ impl Journal {
             "error" => ERROR,
             _ => INFO,
         };
-        let package = Path::new(text("caller")).parent();
-        let package = package.map(|of| of.to_string_lossy().into_owned());
+        let package = Path::new(text("caller"))
+            .parent()
+            .map(|folder| folder.to_string_lossy().into_owned());
+
         let mut entry = Vec::with_capacity(line.len() + 128);
         encode_field(&mut entry, "PRIORITY", priority.to_string().as_bytes());
         encode_field(&mut entry, "MESSAGE", line);
@@ -92,7 +96,7 @@ fn encode_field(entry: &mut Vec<u8>, name: &str, value: &[u8]) {
 
 impl Write for Journal {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        match self.socket.send(&self.entry(line)) {
+        match self.socket.send(&self.encode_entry(line)) {
             Ok(_) => Ok(line.len()),
             Err(_) => io::stderr().write_all(line).map(|()| line.len()),
         }
@@ -110,21 +114,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_have_the_journals_form() {
+    fn entries_use_native_journal_protocol() {
         let (socket, _other) = UnixDatagram::pair().unwrap();
         let journal = Journal {
             socket,
             program: "x".to_owned(),
         };
         let line = b"{\"level\":\"warn\",\"caller\":\"node/raft.rs:1\",\"msg\":\"m\"}\n";
-        let entry = String::from_utf8(journal.entry(line)).unwrap();
+        let entry = String::from_utf8(journal.encode_entry(line)).unwrap();
         assert_eq!(
             entry,
             "PRIORITY=4\nMESSAGE={\"level\":\"warn\",\"caller\":\"node/raft.rs:1\",\"msg\":\"m\"}\n\
              PACKAGE=node\nSYSLOG_IDENTIFIER=x\n"
         );
         // Two lines that are not JSON.
-        let entry = journal.entry(b"a\nb\n");
+        let entry = journal.encode_entry(b"a\nb\n");
         assert!(entry.starts_with(b"PRIORITY=6\nMESSAGE\n\x03\0\0\0\0\0\0\0a\nb\nPACKAGE=\n"));
     }
 }

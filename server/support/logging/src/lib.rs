@@ -34,13 +34,13 @@ use crate::journald::Journal;
 pub use crate::rotation::RotatingFile;
 
 /// The flag whose value must not be logged.
-const PASSWORD: &str = "discovery-password";
+const PASSWORD_FLAG: &str = "discovery-password";
 /// Replaces the password in the log.
-const HIDDEN: &str = "***";
+const REDACTED: &str = "***";
 
-/// Logs as etcd's sub-commands do: JSON to standard error, at level info, or debug with `details`.
-pub fn init_default(details: bool) -> anyhow::Result<()> {
-    let level = if details {
+/// Logs as etcd's sub-commands do: JSON to standard error, at level info, or debug with `verbose`.
+pub fn init_default(verbose: bool) -> anyhow::Result<()> {
+    let level = if verbose {
         LevelFilter::DEBUG
     } else {
         LevelFilter::INFO
@@ -51,7 +51,11 @@ pub fn init_default(details: bool) -> anyhow::Result<()> {
         .with_target("rmcp", LevelFilter::ERROR);
     let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr);
     tracing_subscriber::registry()
-        .with(layer.event_format(Form::new(true)).with_filter(filter))
+        .with(
+            layer
+                .event_format(LineFormat::new(true))
+                .with_filter(filter),
+        )
         .try_init()
         .context("could not set up logging")?;
     log_panics();
@@ -71,11 +75,15 @@ pub fn log_arguments() {
 }
 
 fn without_password(mut args: Vec<String>) -> Vec<String> {
-    for at in 0..args.len() {
-        let flag = args[at].trim_start_matches('-');
+    for index in 0..args.len() {
+        let flag = args[index].trim_start_matches('-');
         match flag.split_once('=') {
-            Some((name, _)) if name == PASSWORD => args[at] = format!("--{PASSWORD}={HIDDEN}"),
-            None if flag == PASSWORD && at + 1 < args.len() => HIDDEN.clone_into(&mut args[at + 1]),
+            Some((name, _)) if name == PASSWORD_FLAG => {
+                args[index] = format!("--{PASSWORD_FLAG}={REDACTED}")
+            }
+            None if flag == PASSWORD_FLAG && index + 1 < args.len() => {
+                REDACTED.clone_into(&mut args[index + 1])
+            }
             _ => {}
         }
     }
@@ -91,12 +99,14 @@ pub fn init(log: &Log) -> anyhow::Result<()> {
         // etcd's panic and fatal levels are errors here.
         _ => LevelFilter::ERROR,
     };
+
     let mut layers = Vec::new();
     for output in &log.outputs {
-        let layer =
-            tracing_subscriber::fmt::layer().with_writer(writer(output, log.rotation.as_ref())?);
-        layers.push(layer.event_format(Form::new(log.json)));
+        let layer = tracing_subscriber::fmt::layer()
+            .with_writer(open_output(output, log.rotation.as_ref())?);
+        layers.push(layer.event_format(LineFormat::new(log.json)));
     }
+
     tracing_subscriber::registry()
         .with(layers.with_filter(level))
         .init();
@@ -104,7 +114,7 @@ pub fn init(log: &Log) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn writer(output: &str, rotation: Option<&LogRotation>) -> anyhow::Result<BoxMakeWriter> {
+fn open_output(output: &str, rotation: Option<&LogRotation>) -> anyhow::Result<BoxMakeWriter> {
     Ok(match (output, rotation) {
         ("default" | "stderr", _) => BoxMakeWriter::new(io::stderr),
         ("stdout", _) => BoxMakeWriter::new(io::stdout),
@@ -114,8 +124,11 @@ fn writer(output: &str, rotation: Option<&LogRotation>) -> anyhow::Result<BoxMak
             BoxMakeWriter::new(Mutex::new(file))
         }
         (path, None) => {
-            let file = OpenOptions::new().create(true).append(true).open(path);
-            let file = file.with_context(|| format!("could not open the log output {path}"))?;
+            let file = OpenOptions::new()
+                .create(true)
+                .append(true)
+                .open(path)
+                .with_context(|| format!("could not open the log output {path}"))?;
             BoxMakeWriter::new(Mutex::new(file))
         }
     })
@@ -124,29 +137,29 @@ fn writer(output: &str, rotation: Option<&LogRotation>) -> anyhow::Result<BoxMak
 /// Formats a time for log lines: local time with the offset from UTC.
 pub fn format_timestamp(time: Timestamp, zone: &TimeZone) -> String {
     let time = time.to_zoned(zone.clone());
-    let form = if time.offset().is_zero() {
+    let pattern = if time.offset().is_zero() {
         "%Y-%m-%dT%H:%M:%S%.6fZ"
     } else {
         "%Y-%m-%dT%H:%M:%S%.6f%z"
     };
-    time.strftime(form).to_string()
+    time.strftime(pattern).to_string()
 }
 
 /// The format of a line: etcd's JSON or its console format.
-struct Form {
+struct LineFormat {
     json: bool,
     /// The machine's time zone, or the one in `TZ`. As in etcd, it is read once.
     zone: TimeZone,
 }
 
-impl Form {
+impl LineFormat {
     fn new(json: bool) -> Self {
         let zone = TimeZone::system();
         Self { json, zone }
     }
 }
 
-impl<S, N> FormatEvent<S, N> for Form
+impl<S, N> FormatEvent<S, N> for LineFormat
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -171,23 +184,30 @@ where
         let caller = format!("{file}:{}", metadata.line().unwrap_or_default());
         let time = format_timestamp(Timestamp::now(), &self.zone);
         let message = &fields.message;
+
         if self.json {
-            let (caller, message) = (json_string(&caller), json_string(message));
+            let caller = json_string(&caller);
+            let message = json_string(message);
             write!(
                 writer,
                 "{{\"level\":\"{level}\",\"ts\":\"{time}\",\"caller\":{caller},\"msg\":{message}"
             )?;
-            for (name, value) in &fields.rest {
+            for (name, value) in &fields.others {
                 write!(writer, ",{}:{value}", json_string(name))?;
             }
             return writeln!(writer, "}}");
         }
+
         write!(writer, "{time}\t{level}\t{caller}\t{message}")?;
-        for (at, (name, value)) in fields.rest.iter().enumerate() {
-            let before = if at == 0 { "\t{" } else { ", " };
-            write!(writer, "{before}{}: {value}", json_string(name))?;
+        for (index, (name, value)) in fields.others.iter().enumerate() {
+            let separator = if index == 0 { "\t{" } else { ", " };
+            write!(writer, "{separator}{}: {value}", json_string(name))?;
         }
-        writeln!(writer, "{}", if fields.rest.is_empty() { "" } else { "}" })
+        writeln!(
+            writer,
+            "{}",
+            if fields.others.is_empty() { "" } else { "}" }
+        )
     }
 }
 
@@ -199,12 +219,12 @@ const FLATTENED_FIELD: &str = "settings";
 struct Fields {
     message: String,
     /// Names, and values in JSON.
-    rest: Vec<(String, String)>,
+    others: Vec<(String, String)>,
 }
 
 impl Fields {
     fn add(&mut self, field: &Field, value: String) {
-        self.rest.push((field.name().to_owned(), value));
+        self.others.push((field.name().to_owned(), value));
     }
 }
 
@@ -214,10 +234,10 @@ impl Visit for Fields {
         match field.name() {
             "message" => self.message = value,
             FLATTENED_FIELD => {
-                let many: Map<String, Value> = serde_json::from_str(&value).unwrap_or_default();
-                let many = many.into_iter();
-                self.rest
-                    .extend(many.map(|(name, value)| (name, value.to_string())));
+                let object: Map<String, Value> = serde_json::from_str(&value).unwrap_or_default();
+                for (name, value) in object {
+                    self.others.push((name, value.to_string()));
+                }
             }
             // Lists of strings are JSON arrays, as in etcd's log.
             _ if serde_json::from_str::<Vec<String>>(&value).is_ok() => self.add(field, value),

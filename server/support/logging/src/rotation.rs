@@ -28,11 +28,11 @@ const FILE_MODE: u32 = 0o600;
 /// Permissions of new parent folders.
 const FOLDER_MODE: u32 = 0o755;
 /// The time format in the name of a rotated file, with milliseconds.
-const TIME: &str = "%Y-%m-%dT%H-%M-%S%.3f";
+const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 /// The same format, for parsing.
-const READ_TIME: &str = "%Y-%m-%dT%H-%M-%S%.f";
+const TIME_PARSE_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.f";
 /// Suffix of a compressed file.
-const COMPRESSED: &str = ".gz";
+const GZIP_SUFFIX: &str = ".gz";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// A rotating log file. Each write is one line, and no line is split between files.
@@ -45,7 +45,7 @@ pub struct RotatingFile {
     /// The device and the inode of `file`.
     id: (u64, u64),
     /// Wakes the cleanup thread.
-    full: SyncSender<()>,
+    cleanup_requests: SyncSender<()>,
 }
 
 impl RotatingFile {
@@ -54,45 +54,47 @@ impl RotatingFile {
     /// # Errors
     /// The file cannot be opened, or the cleanup thread cannot be started.
     pub fn open(path: &Path, rotation: &LogRotation) -> anyhow::Result<Self> {
-        let file = append_to(path, FILE_MODE)
+        let file = open_for_append(path, FILE_MODE)
             .with_context(|| format!("could not open the log output {}", path.display()))?;
-        let id = id_of(&file.metadata().context("a log output")?);
+        let id = device_and_inode(&file.metadata().context("a log output")?);
+
         // One queued request covers all that arrive before the thread takes it.
-        let (full, inbox) = sync_channel(1);
-        let aside = Cleanup {
+        let (cleanup_requests, inbox) = sync_channel(1);
+        let cleanup = Cleanup {
             path: path.to_owned(),
             rotation: rotation.clone(),
         };
         thread::Builder::new()
             .name("log-rotation".to_owned())
-            .spawn(move || aside.run(&inbox))
+            .spawn(move || cleanup.run(&inbox))
             .context("could not start the log cleanup thread")?;
+
         let rotating = Self {
             path: path.to_owned(),
             rotation: rotation.clone(),
             file,
             id,
-            full,
+            cleanup_requests,
         };
         // Clean up the files of an earlier process.
-        rotating.clean_up();
+        rotating.request_cleanup();
         Ok(rotating)
     }
 
-    fn clean_up(&self) {
+    fn request_cleanup(&self) {
         // A full channel means that a request is already queued.
-        let _ = self.full.try_send(());
+        let _ = self.cleanup_requests.try_send(());
     }
 
     /// Switches to the file that is at the path now, or creates one. Returns its size.
     fn follow_path(&mut self) -> io::Result<u64> {
-        if let Ok(found) = fs::metadata(&self.path)
-            && id_of(&found) == self.id
+        if let Ok(metadata) = fs::metadata(&self.path)
+            && device_and_inode(&metadata) == self.id
         {
-            return Ok(found.len());
+            return Ok(metadata.len());
         }
         let old = self.file.metadata()?;
-        match append_to(&self.path, old.mode()) {
+        match open_for_append(&self.path, old.mode()) {
             Ok(file) => self.switch_to(file),
             // The lines are not lost while the moved file exists.
             Err(_) if old.nlink() > 0 => Ok(0),
@@ -101,9 +103,9 @@ impl RotatingFile {
     }
 
     fn switch_to(&mut self, file: File) -> io::Result<u64> {
-        let found = file.metadata()?;
-        (self.file, self.id) = (file, id_of(&found));
-        Ok(found.len())
+        let metadata = file.metadata()?;
+        (self.file, self.id) = (file, device_and_inode(&metadata));
+        Ok(metadata.len())
     }
 
     /// Renames the current file and creates a new one.
@@ -116,30 +118,31 @@ impl RotatingFile {
             time += SignedDuration::from_millis(1);
         }
         fs::rename(&self.path, name(time))?;
-        let new = append_to(&self.path, old.mode())?;
+
+        let new = open_for_append(&self.path, old.mode())?;
         // Keep the permissions of the old file, regardless of the umask.
         new.set_permissions(fs::Permissions::from_mode(old.mode()))?;
         // Only root may change the owner. For the process's own file no change is needed.
         let _ = fchown(&new, Some(old.uid()), Some(old.gid()));
         self.switch_to(new)?;
-        self.clean_up();
+        self.request_cleanup();
         Ok(())
     }
 
     /// Removes the beginning of a line that the disk had no space for. Its rest could otherwise go to another file.
-    fn remove_last(&self, bytes: usize) -> io::Result<()> {
+    fn remove_partial_line(&self, bytes: usize) -> io::Result<()> {
         let size = self.file.metadata()?.len();
         self.file.set_len(size.saturating_sub(bytes as u64))
     }
 }
 
-fn id_of(file: &Metadata) -> (u64, u64) {
+fn device_and_inode(file: &Metadata) -> (u64, u64) {
     (file.dev(), file.ino())
 }
 
 /// Creates the file and its folders, if they are missing. Without `append`, a write after a truncation would leave zeros
 /// before it.
-fn append_to(path: &Path, mode: u32) -> io::Result<File> {
+fn open_for_append(path: &Path, mode: u32) -> io::Result<File> {
     if let Some(folder) = path.parent() {
         let mut builder = DirBuilder::new();
         builder.recursive(true).mode(FOLDER_MODE).create(folder)?;
@@ -150,18 +153,19 @@ fn append_to(path: &Path, mode: u32) -> io::Result<File> {
 
 impl Write for RotatingFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let bytes = self.follow_path()?;
-        let max = self.rotation.megabytes.saturating_mul(MEGABYTE);
-        let is_full = bytes.saturating_add(line.len() as u64) > max;
+        let file_bytes = self.follow_path()?;
+        let max_bytes = self.rotation.megabytes.saturating_mul(MEGABYTE);
+        let is_full = file_bytes.saturating_add(line.len() as u64) > max_bytes;
         // A line above the size limit gets a file of its own.
-        if is_full && bytes > 0 {
+        if is_full && file_bytes > 0 {
             // If rotation fails, the file grows and the next line retries.
             if let Err(error) = self.rotate() {
                 eprintln!("could not rotate {}: {error}", self.path.display());
             }
         }
+
         let written = self.file.write(line)?;
-        if written < line.len() && self.remove_last(written).is_ok() {
+        if written < line.len() && self.remove_partial_line(written).is_ok() {
             return Err(io::ErrorKind::StorageFull.into());
         }
         Ok(written)
@@ -174,8 +178,7 @@ impl Write for RotatingFile {
 
 /// The parts of a rotated file's name before and after the time.
 fn split_name(path: &Path) -> (String, String) {
-    let text = |of: Option<&std::ffi::OsStr>| of.unwrap_or_default().to_string_lossy().into_owned();
-    let name = text(path.file_name());
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
     // As in Go, a name that begins with its only dot is all extension.
     match name.rfind('.') {
         Some(dot) => (format!("{}-", &name[..dot]), name[dot..].to_owned()),
@@ -189,9 +192,9 @@ fn rotated_name(path: &Path, local: bool, now: Timestamp) -> PathBuf {
     } else {
         TimeZone::UTC
     };
-    let time = now.to_zoned(zone).strftime(TIME).to_string();
-    let (before, after) = split_name(path);
-    path.with_file_name(format!("{before}{time}{after}"))
+    let time = now.to_zoned(zone).strftime(TIME_FORMAT).to_string();
+    let (prefix, suffix) = split_name(path);
+    path.with_file_name(format!("{prefix}{time}{suffix}"))
 }
 
 /// A rotated file.
@@ -222,22 +225,23 @@ impl Cleanup {
         if rotation.backups.is_none() && rotation.days.is_none() && !rotation.compress {
             return Ok(());
         }
+
         let now = now(rotation.local_time);
-        let mut kept: Vec<DateTime> = Vec::new();
-        for old in self.list_rotated()? {
+        let mut times_seen: Vec<DateTime> = Vec::new();
+        for file in self.list_rotated()? {
             // A crash can leave a file both plain and compressed. The two count as one.
-            if kept.last() != Some(&old.time) {
-                kept.push(old.time);
+            if times_seen.last() != Some(&file.time) {
+                times_seen.push(file.time);
             }
-            let too_many = rotation.backups.is_some_and(|max| kept.len() > max);
+            let too_many = rotation.backups.is_some_and(|max| times_seen.len() > max);
             let too_old = rotation.days.is_some_and(|days| {
-                let age = now.duration_since(old.time).unsigned_abs();
-                old.time < now && age > DAY * days
+                let age = now.duration_since(file.time).unsigned_abs();
+                file.time < now && age > DAY * days
             });
             if too_many || too_old {
-                fs::remove_file(&old.path)?;
-            } else if rotation.compress && !old.compressed {
-                compress(&old.path)?;
+                fs::remove_file(&file.path)?;
+            } else if rotation.compress && !file.compressed {
+                compress(&file.path)?;
             }
         }
         Ok(())
@@ -249,28 +253,31 @@ impl Cleanup {
             Some(folder) if !folder.as_os_str().is_empty() => folder,
             _ => Path::new("."),
         };
-        let (before, after) = split_name(&self.path);
-        let mut found = Vec::new();
+        let (prefix, suffix) = split_name(&self.path);
+
+        let mut rotated = Vec::new();
         for entry in fs::read_dir(folder)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            let (plain, compressed) = match name.strip_suffix(COMPRESSED) {
-                Some(plain) if name.starts_with(&before) => (plain.to_owned(), true),
+            let (plain, compressed) = match name.strip_suffix(GZIP_SUFFIX) {
+                Some(plain) if name.starts_with(&prefix) => (plain.to_owned(), true),
                 _ => (name, false),
             };
-            let time = plain.strip_prefix(&before);
-            let time = time.and_then(|time| time.strip_suffix(&after));
-            let time = time.and_then(|time| DateTime::strptime(READ_TIME, time).ok());
+            let time = plain
+                .strip_prefix(&prefix)
+                .and_then(|time| time.strip_suffix(&suffix))
+                .and_then(|time| DateTime::strptime(TIME_PARSE_FORMAT, time).ok());
             if let Some(time) = time {
-                found.push(RotatedFile {
+                rotated.push(RotatedFile {
                     path: entry.path(),
                     time,
                     compressed,
                 });
             }
         }
-        found.sort_by_key(|old| std::cmp::Reverse((old.time, old.compressed)));
-        Ok(found)
+
+        rotated.sort_by_key(|file| std::cmp::Reverse((file.time, file.compressed)));
+        Ok(rotated)
     }
 }
 
@@ -285,20 +292,21 @@ fn now(local: bool) -> DateTime {
 
 /// Replaces a file with a compressed one that has the same permissions. A partial file from a crash is overwritten.
 fn compress(path: &Path) -> io::Result<()> {
-    let mut from = File::open(path)?;
-    let is = from.metadata()?;
+    let mut source = File::open(path)?;
+    let metadata = source.metadata()?;
     let mut target = path.as_os_str().to_owned();
-    target.push(COMPRESSED);
-    let to = OpenOptions::new()
+    target.push(GZIP_SUFFIX);
+    let compressed = OpenOptions::new()
         .create(true)
         .write(true)
         .truncate(true)
-        .mode(is.mode())
+        .mode(metadata.mode())
         .open(&target)?;
     // Only root may change the owner.
-    let _ = fchown(&to, Some(is.uid()), Some(is.gid()));
-    let mut encoder = GzEncoder::new(to, Compression::default());
-    let copied = io::copy(&mut from, &mut encoder).and_then(|_| encoder.finish());
+    let _ = fchown(&compressed, Some(metadata.uid()), Some(metadata.gid()));
+
+    let mut encoder = GzEncoder::new(compressed, Compression::default());
+    let copied = io::copy(&mut source, &mut encoder).and_then(|_| encoder.finish());
     match copied {
         Ok(_) => fs::remove_file(path),
         Err(error) => {
@@ -320,15 +328,16 @@ mod tests {
     use super::*;
 
     fn names(folder: &Path) -> Vec<String> {
-        let entries = fs::read_dir(folder).unwrap();
-        let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        let mut names: Vec<String> = names.collect();
+        let mut names: Vec<String> = fs::read_dir(folder)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect();
         names.sort();
         names
     }
 
     #[test]
-    fn names_are_lumberjacks() {
+    fn rotated_names_match_lumberjack() {
         let now = Timestamp::from_millisecond(1_700_000_000_012).unwrap();
         for (path, expected) in [
             ("/a/etcd.log", "/a/etcd-2023-11-14T22-13-20.012.log"),
@@ -344,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_file_is_put_aside_and_no_line_is_cut() {
+    fn full_file_is_rotated_between_lines() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("below").join("x.log");
         let rotation = LogRotation {
@@ -353,42 +362,49 @@ mod tests {
         };
         let line = vec![b'x'; 400 << 10];
         let mut log = RotatingFile::open(&path, &rotation).unwrap();
+
+        // Two lines fit into a file, and the third one rotates it.
         for _ in 0..3 {
             log.write_all(&line).unwrap();
         }
-        let below = folder.path().join("below");
-        assert_eq!(names(&below).len(), 2);
+        let log_folder = folder.path().join("below");
+        assert_eq!(names(&log_folder).len(), 2);
         assert_eq!(fs::metadata(&path).unwrap().len(), line.len() as u64);
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, FILE_MODE);
+
         // A line above the size limit is not lost.
         log.write_all(&vec![b'y'; 2 << 20]).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), 2 << 20);
+
         drop(log);
         let mut log = RotatingFile::open(&path, &rotation).unwrap();
         log.write_all(b"after a restart\n").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"after a restart\n");
-        assert_eq!(names(&below).len(), 4);
+        assert_eq!(names(&log_folder).len(), 4);
     }
 
     #[test]
-    fn lines_go_to_the_path_whatever_another_program_does_with_the_file() {
+    fn writes_follow_path_after_external_rotation() {
         let folder = tempfile::tempdir().unwrap();
-        let (below, moved) = (folder.path().join("below"), folder.path().join("moved"));
-        let path = below.join("x.log");
+        let log_folder = folder.path().join("below");
+        let moved = folder.path().join("moved");
+        let path = log_folder.join("x.log");
         let mut log = RotatingFile::open(&path, &LogRotation::default()).unwrap();
+
+        // Another program truncates, moves, replaces or removes the file, or removes its folder.
         let changes: [&dyn Fn() -> io::Result<()>; 5] = [
             &|| fs::write(&path, ""),
             &|| fs::rename(&path, &moved),
             &|| fs::rename(&path, &moved).and_then(|()| fs::write(&path, "")),
             &|| fs::remove_file(&path),
-            &|| fs::remove_dir_all(&below),
+            &|| fs::remove_dir_all(&log_folder),
         ];
-        for (at, change) in changes.into_iter().enumerate() {
+        for (index, change) in changes.into_iter().enumerate() {
             log.rotate().unwrap();
             log.write_all(b"before\n").unwrap();
             change().unwrap();
             log.write_all(b"after\n").unwrap();
-            assert_eq!(fs::read(&path).unwrap(), b"after\n", "change {at}");
+            assert_eq!(fs::read(&path).unwrap(), b"after\n", "change {index}");
         }
 
         // While the path is unusable, a moved file takes the lines, and a removed one does not.
@@ -401,10 +417,10 @@ mod tests {
     }
 
     #[test]
-    fn what_was_put_aside_is_compressed_and_goes_in_time() {
+    fn cleanup_compresses_and_expires_rotated_files() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("x.log");
-        let aside = |backups, days, compress| Cleanup {
+        let cleanup = |backups, days, compress| Cleanup {
             path: path.clone(),
             rotation: LogRotation {
                 megabytes: 1,
@@ -414,9 +430,14 @@ mod tests {
                 compress,
             },
         };
+
         let write = |name: &str| fs::write(folder.path().join(name), name).unwrap();
-        let recent = rotated_name(&path, false, Timestamp::now());
-        let recent = recent.file_name().unwrap().to_str().unwrap().to_owned();
+        let recent = rotated_name(&path, false, Timestamp::now())
+            .file_name()
+            .unwrap()
+            .to_str()
+            .unwrap()
+            .to_owned();
         for name in [
             "x.log",
             "x-1.log",
@@ -428,10 +449,14 @@ mod tests {
         ] {
             write(name);
         }
+
+        // Without limits and compression nothing changes.
         let all = names(folder.path());
-        aside(None, None, false).clean_up().unwrap();
+        cleanup(None, None, false).clean_up().unwrap();
         assert_eq!(names(folder.path()), all);
-        aside(Some(3), None, true).clean_up().unwrap();
+
+        // The three newest rotated files are kept, and compressed.
+        cleanup(Some(3), None, true).clean_up().unwrap();
         let gz = format!("{recent}.gz");
         let mut expected = vec![
             "other.log",
@@ -449,7 +474,9 @@ mod tests {
             .read_to_string(&mut text)
             .unwrap();
         assert_eq!(text, recent);
-        aside(None, Some(1), false).clean_up().unwrap();
+
+        // Files older than one day are deleted.
+        cleanup(None, Some(1), false).clean_up().unwrap();
         let mut expected = vec!["other.log", "x-1.log", &gz, "x.log"];
         expected.sort_unstable();
         assert_eq!(names(folder.path()), expected);

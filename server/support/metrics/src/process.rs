@@ -18,25 +18,31 @@ pub fn process_metrics() -> Text {
 
 /// Adds the metrics of this process to a page.
 pub fn write_process_metrics(text: &mut Text) {
-    let files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as f64;
-    let limit = limit("Max open files");
-    text.gauge("os_fd_used", "The number of used file descriptors.", files);
-    text.gauge("os_fd_limit", "The file descriptor limit.", limit);
+    let open_files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as f64;
+    let max_files = soft_limit("Max open files");
+
+    text.gauge(
+        "os_fd_used",
+        "The number of used file descriptors.",
+        open_files,
+    );
+    text.gauge("os_fd_limit", "The file descriptor limit.", max_files);
     text.gauge(
         "process_open_fds",
         "Number of open file descriptors.",
-        files,
+        open_files,
     );
     text.gauge(
         "process_max_fds",
         "Maximum number of open file descriptors.",
-        limit,
+        max_files,
     );
     text.gauge(
         "process_virtual_memory_max_bytes",
         "Maximum amount of virtual memory available in bytes.",
-        self::limit("Max address space"),
+        soft_limit("Max address space"),
     );
+
     write_network_metrics(text);
     write_stat_metrics(text);
 }
@@ -55,8 +61,8 @@ impl Stat {
         Some(Self(fields.collect()))
     }
 
-    fn number(&self, at: usize) -> f64 {
-        self.0.get(at).copied().unwrap_or_default()
+    fn number(&self, index: usize) -> f64 {
+        self.0.get(index).copied().unwrap_or_default()
     }
 
     fn cpu_seconds(&self) -> f64 {
@@ -74,9 +80,10 @@ fn write_stat_metrics(text: &mut Text) {
     let Some(stat) = Stat::read() else {
         return;
     };
-    let number = |at| stat.number(at);
-    let ticks = rustix::param::clock_ticks_per_second() as f64;
-    let page = rustix::param::page_size() as f64;
+
+    let ticks_per_second = rustix::param::clock_ticks_per_second() as f64;
+    let page_bytes = rustix::param::page_size() as f64;
+
     text.counter(
         "process_cpu_seconds_total",
         "Total user and system CPU time spent in seconds.",
@@ -85,18 +92,18 @@ fn write_stat_metrics(text: &mut Text) {
     text.gauge(
         "process_resident_memory_bytes",
         "Resident memory size in bytes.",
-        number(RESIDENT_PAGES) * page,
+        stat.number(RESIDENT_PAGES) * page_bytes,
     );
     text.gauge(
         "process_virtual_memory_bytes",
         "Virtual memory size in bytes.",
-        number(VIRTUAL_BYTES),
+        stat.number(VIRTUAL_BYTES),
     );
     if let Some(booted) = boot_time() {
         text.gauge(
             "process_start_time_seconds",
             "Start time of the process since unix epoch in seconds.",
-            booted + number(START_TIME) / ticks,
+            booted + stat.number(START_TIME) / ticks_per_second,
         );
     }
 }
@@ -109,7 +116,7 @@ fn boot_time() -> Option<f64> {
 }
 
 /// A soft limit. As in Go, unlimited is the largest number.
-fn limit(name: &str) -> f64 {
+fn soft_limit(name: &str) -> f64 {
     let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let line = limits.lines().find_map(|line| line.strip_prefix(name));
     let soft = line.and_then(|line| line.split_whitespace().next());
@@ -124,6 +131,8 @@ fn write_network_metrics(text: &mut Text) {
     let Ok(netstat) = std::fs::read_to_string("/proc/self/net/netstat") else {
         return;
     };
+
+    // The first of these lines has the names of the counters, and the second their values.
     let mut lines = netstat
         .lines()
         .filter_map(|line| line.strip_prefix("IpExt: "));
@@ -135,6 +144,7 @@ fn write_network_metrics(text: &mut Text) {
         let (_, value) = pairs.clone().find(|(name, _)| *name == wanted)?;
         value.parse().ok()
     };
+
     if let (Some(received), Some(sent)) = (value("InOctets"), value("OutOctets")) {
         text.counter(
             "process_network_receive_bytes_total",

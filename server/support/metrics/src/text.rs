@@ -53,7 +53,7 @@ impl Text {
         let mut total = 0;
         for (bound, bucket) in histogram.bounds.into_iter().zip(&histogram.buckets) {
             total += bucket.load(Relaxed);
-            let labels = format!("{labels}{comma}le=\"{}\"", go_float(bound));
+            let labels = format!("{labels}{comma}le=\"{}\"", format_go_float(bound));
             self.value(&format!("{name}_bucket"), &labels, total as f64);
         }
         let count = histogram.count() as f64;
@@ -70,9 +70,9 @@ impl Text {
 pub struct Histogram<const N: usize> {
     bounds: [f64; N],
     buckets: [AtomicU64; N],
-    /// Beyond the last bucket.
-    beyond: AtomicU64,
-    /// A float's bits.
+    /// The number of values above the last bound.
+    overflow: AtomicU64,
+    /// The sum of all values, as the bits of an `f64`.
     sum: AtomicU64,
 }
 
@@ -92,7 +92,7 @@ impl<const N: usize> Histogram<N> {
         Self {
             bounds,
             buckets: std::array::from_fn(|_| AtomicU64::new(0)),
-            beyond: AtomicU64::new(0),
+            overflow: AtomicU64::new(0),
             sum: AtomicU64::new(0),
         }
     }
@@ -109,8 +109,8 @@ impl<const N: usize> Histogram<N> {
 
     /// Records the same value several times.
     pub fn observe_times(&self, value: f64, times: u64) {
-        let at = self.bounds.iter().position(|bound| value <= *bound);
-        let bucket = at.map_or(&self.beyond, |at| &self.buckets[at]);
+        let index = self.bounds.iter().position(|bound| value <= *bound);
+        let bucket = index.map_or(&self.overflow, |index| &self.buckets[index]);
         bucket.fetch_add(times, Relaxed);
         let add = |sum| Some((f64::from_bits(sum) + value * times as f64).to_bits());
         // The closure never returns `None`.
@@ -135,12 +135,12 @@ impl<const N: usize> Histogram<N> {
     /// The number of values.
     pub fn count(&self) -> u64 {
         let within: u64 = self.buckets.iter().map(|bucket| bucket.load(Relaxed)).sum();
-        within + self.beyond.load(Relaxed)
+        within + self.overflow.load(Relaxed)
     }
 }
 
 /// A bound as Go writes it: from 1e+06 on with an exponent.
-fn go_float(value: f64) -> String {
+fn format_go_float(value: f64) -> String {
     if value < 1e6 && (value >= 1e-4 || value == 0.0) {
         return format!("{value}");
     }
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_are_written_as_go_does() {
+    fn bounds_are_formatted_as_in_go() {
         for (value, expected) in [
             (0.0001, "0.0001"),
             (0.001, "0.001"),
@@ -171,12 +171,12 @@ mod tests {
             (8_388_608.0, "8.388608e+06"),
             (1e-5, "1e-05"),
         ] {
-            assert_eq!(go_float(value), expected);
+            assert_eq!(format_go_float(value), expected);
         }
     }
 
     #[test]
-    fn a_histogram_adds_up() {
+    fn histogram_buckets_are_cumulative() {
         let histogram = Histogram::<3>::new(1.0, 2.0);
         for value in [0.5, 1.0, 3.0, 100.0] {
             histogram.observe(value);

@@ -21,15 +21,15 @@ use rustc_hash::{FxBuildHasher, FxHashMap};
 use tikv_jemallocator::Jemalloc;
 
 /// Average bytes between two samples, as in Go.
-pub(crate) const RATE: usize = 512 << 10;
+pub(crate) const SAMPLE_INTERVAL_BYTES: usize = 512 << 10;
 /// The alignment of sampled blocks.
-const PAGE: usize = 4096;
+const PAGE_BYTES: usize = 4096;
 /// Maximum number of frames of a stack. The innermost ones are kept.
 const MAX_DEPTH: usize = 64;
 /// Maximum number of distinct stacks. All further ones are counted under an empty stack.
 const MAX_STACKS: usize = 20_000;
 
-static IS_ON: AtomicBool = AtomicBool::new(false);
+static IS_SAMPLING: AtomicBool = AtomicBool::new(false);
 /// Uses the standard library's mutex, which is one word. `parking_lot` allocates while it holds a lock that every
 /// waiting thread needs.
 static SAMPLES: Mutex<Samples> = Mutex::new(Samples {
@@ -39,14 +39,14 @@ static SAMPLES: Mutex<Samples> = Mutex::new(Samples {
 
 thread_local! {
     /// Bytes that this thread allocates before its next sample. 0 if not drawn yet.
-    static LEFT: Cell<usize> = const { Cell::new(0) };
+    static BYTES_UNTIL_SAMPLE: Cell<usize> = const { Cell::new(0) };
     /// Whether this thread is working on samples. Its allocations and frees are not sampled meanwhile.
-    static IS_BUSY: Cell<bool> = const { Cell::new(false) };
+    static IS_SAMPLING_SUSPENDED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Starts sampling. Earlier allocations appear in no profile.
 pub fn start_sampling() {
-    IS_ON.store(true, Relaxed);
+    IS_SAMPLING.store(true, Relaxed);
 }
 
 /// Return addresses, from the leaf on.
@@ -54,12 +54,12 @@ type Stack = Arc<[usize]>;
 
 /// How many blocks were sampled, and their bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Sum {
+pub(crate) struct Total {
     pub count: usize,
     pub bytes: usize,
 }
 
-impl Sum {
+impl Total {
     fn add(&mut self, bytes: usize) {
         self.count += 1;
         self.bytes += bytes;
@@ -68,25 +68,25 @@ impl Sum {
 
 /// The samples of one stack.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Sums {
+pub(crate) struct StackTotals {
     /// Since the start.
-    pub allocated: Sum,
+    pub allocated: Total,
     /// The part of them that was freed.
-    pub freed: Sum,
+    pub freed: Total,
 }
 
 struct Samples {
-    stacks: FxHashMap<Stack, Sums>,
+    stacks: FxHashMap<Stack, StackTotals>,
     /// The live samples by address, with their requested size.
     blocks: FxHashMap<usize, (Stack, usize)>,
 }
 
 /// Runs `work`, which may allocate and free, with sampling disabled on this thread.
 fn without_sampling<T>(work: impl FnOnce() -> T) -> T {
-    IS_BUSY.set(true);
-    let done = work();
-    IS_BUSY.set(false);
-    done
+    IS_SAMPLING_SUSPENDED.set(true);
+    let result = work();
+    IS_SAMPLING_SUSPENDED.set(false);
+    result
 }
 
 /// Works on the samples.
@@ -95,51 +95,53 @@ fn with_samples<T>(work: impl FnOnce(&mut Samples) -> T) -> T {
 }
 
 /// All samples since the start.
-pub(crate) fn samples() -> Vec<(Stack, Sums)> {
+pub(crate) fn samples() -> Vec<(Stack, StackTotals)> {
     with_samples(|samples| {
-        let stacks = samples.stacks.iter();
-        stacks
-            .map(|(stack, sums)| (Arc::clone(stack), *sums))
+        samples
+            .stacks
+            .iter()
+            .map(|(stack, totals)| (Arc::clone(stack), *totals))
             .collect()
     })
 }
 
 /// Whether an allocation of `bytes` is sampled.
 fn is_due(bytes: usize) -> bool {
-    if IS_BUSY.get() {
+    if IS_SAMPLING_SUSPENDED.get() {
         return false;
     }
-    let left = match LEFT.get() {
+    let remaining = match BYTES_UNTIL_SAMPLE.get() {
         0 => draw_distance(),
-        left => left,
+        remaining => remaining,
     };
-    let is_due = bytes >= left;
-    LEFT.set(if is_due {
+    let is_due = bytes >= remaining;
+    BYTES_UNTIL_SAMPLE.set(if is_due {
         draw_distance()
     } else {
-        left - bytes
+        remaining - bytes
     });
     is_due
 }
 
 /// Draws the bytes until the next sample, at least one. Every byte is equally likely to be sampled.
 fn draw_distance() -> usize {
-    static DRAWN: AtomicU64 = AtomicU64::new(0);
-    let mut random = StdRng::seed_from_u64(DRAWN.fetch_add(1, Relaxed));
-    let part: f64 = random.random();
-    (-(1.0 - part).ln() * RATE as f64) as usize + 1
+    static NEXT_SEED: AtomicU64 = AtomicU64::new(0);
+    let mut random = StdRng::seed_from_u64(NEXT_SEED.fetch_add(1, Relaxed));
+    let uniform: f64 = random.random();
+    // An exponential distribution.
+    (-(1.0 - uniform).ln() * SAMPLE_INTERVAL_BYTES as f64) as usize + 1
 }
 
 /// The layout of a sampled block for the requested `layout`.
-fn at_page(layout: Layout) -> Layout {
+fn page_aligned(layout: Layout) -> Layout {
     // This fails only within a page of the maximum size, which cannot be allocated anyway.
-    layout.align_to(PAGE).unwrap_or(layout)
+    layout.align_to(PAGE_BYTES).unwrap_or(layout)
 }
 
 /// Allocates a sample.
 #[cold]
 fn sample(layout: Layout, allocate: impl FnOnce(Layout) -> *mut u8) -> *mut u8 {
-    let block = allocate(at_page(layout));
+    let block = allocate(page_aligned(layout));
     if !block.is_null() {
         // Not while the samples are locked: unwinding may wait for the loader's lock, whose holder may allocate.
         let stack = without_sampling(capture_stack);
@@ -153,8 +155,8 @@ impl Samples {
         if self.stacks.len() >= MAX_STACKS && !self.stacks.contains_key(&stack) {
             stack = Arc::default();
         }
-        let sums = self.stacks.entry(Arc::clone(&stack)).or_default();
-        sums.allocated.add(bytes);
+        let totals = self.stacks.entry(Arc::clone(&stack)).or_default();
+        totals.allocated.add(bytes);
         self.blocks.insert(block, (stack, bytes));
     }
 
@@ -184,7 +186,7 @@ fn capture_stack() -> Stack {
 
 /// Whether a block may be a sample. A thread that works on samples never frees one.
 fn may_be_sample(block: *mut u8) -> bool {
-    block.addr().is_multiple_of(PAGE) && !IS_BUSY.get()
+    block.addr().is_multiple_of(PAGE_BYTES) && !IS_SAMPLING_SUSPENDED.get()
 }
 
 /// Limits the arenas of glibc's allocator, unless `MALLOC_ARENA_MAX` is set. Call it before threads are started.
@@ -237,9 +239,10 @@ pub fn disable_page_retention() {
 #[allow(unsafe_code)]
 pub fn release_free_pages() {
     // 4096 means all arenas.
-    let (name, none) = (c"arena.4096.purge", ptr::null_mut());
+    let name = c"arena.4096.purge";
+    let null = ptr::null_mut();
     // SAFETY: the command has neither input nor output. A failure leaves the pages.
-    unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), none, ptr::null_mut(), none, 0) };
+    unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), null, ptr::null_mut(), null, 0) };
     // SAFETY: the call takes a number.
     #[cfg(target_env = "gnu")]
     unsafe {
@@ -257,7 +260,7 @@ pub struct Allocator;
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if IS_ON.load(Relaxed) {
+        if IS_SAMPLING.load(Relaxed) {
             unsafe { Sampling.alloc(layout) }
         } else {
             unsafe { Jemalloc.alloc(layout) }
@@ -266,7 +269,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        if IS_ON.load(Relaxed) {
+        if IS_SAMPLING.load(Relaxed) {
             unsafe { Sampling.alloc_zeroed(layout) }
         } else {
             unsafe { Jemalloc.alloc_zeroed(layout) }
@@ -275,7 +278,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        if IS_ON.load(Relaxed) {
+        if IS_SAMPLING.load(Relaxed) {
             unsafe { Sampling.dealloc(block, layout) }
         } else {
             unsafe { Jemalloc.dealloc(block, layout) }
@@ -284,7 +287,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        if IS_ON.load(Relaxed) {
+        if IS_SAMPLING.load(Relaxed) {
             unsafe { Sampling.realloc(block, layout, size) }
         } else {
             unsafe { Jemalloc.realloc(block, layout, size) }
@@ -322,28 +325,33 @@ unsafe impl GlobalAlloc for Sampling {
     #[cold]
     #[inline(never)]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        let was_sample = may_be_sample(block) && with_samples(|of| of.remove(block.addr()));
-        let layout = if was_sample { at_page(layout) } else { layout };
+        let was_sample =
+            may_be_sample(block) && with_samples(|samples| samples.remove(block.addr()));
+        let layout = if was_sample {
+            page_aligned(layout)
+        } else {
+            layout
+        };
         unsafe { Jemalloc.dealloc(block, layout) }
     }
 
     #[cold]
     #[inline(never)]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        let becomes = is_due(size);
-        let was = may_be_sample(block)
+        let becomes_sample = is_due(size);
+        let was_sample = may_be_sample(block)
             && with_samples(|samples| samples.blocks.contains_key(&block.addr()));
-        if !becomes && !was {
+        if !becomes_sample && !was_sample {
             return unsafe { Jemalloc.realloc(block, layout, size) };
         }
         // SAFETY: the caller guarantees that the new layout is valid and that the block has `layout`. The new block
         // does not overlap it.
         unsafe {
-            let new = Layout::from_size_align_unchecked(size, layout.align());
-            let moved = if becomes {
-                sample(new, |layout| Jemalloc.alloc(layout))
+            let new_layout = Layout::from_size_align_unchecked(size, layout.align());
+            let moved = if becomes_sample {
+                sample(new_layout, |layout| Jemalloc.alloc(layout))
             } else {
-                Jemalloc.alloc(new)
+                Jemalloc.alloc(new_layout)
             };
             if !moved.is_null() {
                 ptr::copy_nonoverlapping(block, moved, size.min(layout.size()));
@@ -359,8 +367,8 @@ mod tests {
     use super::*;
 
     /// The allocated and the freed samples of all stacks that contain `function`.
-    fn sums_of(function: &str) -> (Sum, Sum) {
-        let is_its = |address: &usize| {
+    fn totals_of(function: &str) -> (Total, Total) {
+        let is_in_function = |address: &usize| {
             let mut found = false;
             backtrace::resolve(ptr::without_provenance_mut(*address), |symbol| {
                 let name = symbol.name().map(|name| name.to_string());
@@ -368,13 +376,14 @@ mod tests {
             });
             found
         };
-        let (mut allocated, mut freed) = (Sum::default(), Sum::default());
-        for (stack, sums) in samples() {
-            if stack.iter().any(is_its) {
-                allocated.count += sums.allocated.count;
-                allocated.bytes += sums.allocated.bytes;
-                freed.count += sums.freed.count;
-                freed.bytes += sums.freed.bytes;
+        let mut allocated = Total::default();
+        let mut freed = Total::default();
+        for (stack, totals) in samples() {
+            if stack.iter().any(is_in_function) {
+                allocated.count += totals.allocated.count;
+                allocated.bytes += totals.allocated.bytes;
+                freed.count += totals.freed.count;
+                freed.bytes += totals.freed.bytes;
             }
         }
         (allocated, freed)
@@ -387,20 +396,23 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_in_use_until_they_are_freed() {
+    fn samples_count_allocations_and_frees() {
         start_sampling();
         let blocks = take_blocks_for_the_test();
-        let (allocated, freed) = sums_of("take_blocks_for_the_test");
+        let (allocated, freed) = totals_of("take_blocks_for_the_test");
         // One for each half megabyte is 195.
         assert!((120..280).contains(&allocated.count), "{allocated:?}");
         assert!(allocated.bytes >= allocated.count * (100 << 10));
-        assert_eq!(freed, Sum::default());
+        assert_eq!(freed, Total::default());
         drop(blocks);
-        assert_eq!(sums_of("take_blocks_for_the_test"), (allocated, allocated));
+        assert_eq!(
+            totals_of("take_blocks_for_the_test"),
+            (allocated, allocated)
+        );
     }
 
     #[test]
-    fn blocks_keep_what_is_in_them() {
+    fn sampled_reallocation_preserves_contents() {
         start_sampling();
         let mut blocks = vec![Vec::new(); 64];
         for round in 0..20_000_u32 {

@@ -73,8 +73,7 @@ pub fn block_on<T, E: From<anyhow::Error>>(
 
 /// Runs a command, prints its error, and returns its exit code.
 pub fn run_to_end(command: impl Future<Output = Result<(), CommandError>>) -> ExitCode {
-    let done = block_on(command);
-    let Err(CommandError { code, why }) = done else {
+    let Err(CommandError { code, why }) = block_on(command) else {
         return ExitCode::SUCCESS;
     };
     // A reader such as `head` closes the pipe when it has enough.

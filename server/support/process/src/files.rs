@@ -10,19 +10,19 @@ use rustix::{
 use tracing::warn;
 
 /// As in etcd, the server does not start with this limit or a lower one.
-const TOO_FEW: u64 = 150;
+const REFUSED_LIMIT: u64 = 150;
 /// File descriptors reserved for the WAL, the engine and other essential files. With a low limit, half of it is
 /// reserved.
 const RESERVED: u64 = 1024;
 
 /// With at least this limit, the engine keeps all of its files open.
-const PLENTY: u64 = 10_000;
+const AMPLE_LIMIT: u64 = 10_000;
 
 /// The mode that etcd recommends for a data directory.
-const PRIVATE: u32 = 0o700;
+const PRIVATE_MODE: u32 = 0o700;
 /// The letters that Go prints for permission bits, and for the special bits before them.
-const ACCESS: &str = "rwxrwxrwx";
-const SPECIAL: [(u32, char); 3] = [(0o4000, 'u'), (0o2000, 'g'), (0o1000, 't')];
+const PERMISSION_LETTERS: &str = "rwxrwxrwx";
+const SPECIAL_BITS: [(u32, char); 3] = [(0o4000, 'u'), (0o2000, 'g'), (0o1000, 't')];
 
 /// The limit of open files. The soft limit is raised to the hard limit first, as in Go programs.
 static LIMIT: LazyLock<u64> = LazyLock::new(|| {
@@ -44,7 +44,7 @@ static LIMIT: LazyLock<u64> = LazyLock::new(|| {
 /// The limit is still too low for a server.
 pub fn raise_limit() -> anyhow::Result<()> {
     ensure!(
-        *LIMIT > TOO_FEW,
+        *LIMIT > REFUSED_LIMIT,
         "file descriptor limit of etcd process is too low; please set higher: it is {}, and {RESERVED} \
          and one for each client are good",
         *LIMIT
@@ -54,15 +54,15 @@ pub fn raise_limit() -> anyhow::Result<()> {
 
 /// The number of file descriptors for connections.
 pub fn for_connections() -> usize {
-    let free = client_share(*LIMIT);
+    let free = connection_share(*LIMIT);
     usize::try_from(free).unwrap_or(usize::MAX)
 }
 
 /// Maximum number of open engine files under a low limit: half of the reserved descriptors. The engine can have
 /// hundreds of small files while the WAL is long, and a write that cannot open a file is fatal.
 pub fn for_engine() -> Option<i32> {
-    let left = (*LIMIT - client_share(*LIMIT)) / 2;
-    (*LIMIT < PLENTY).then(|| i32::try_from(left).unwrap_or(i32::MAX))
+    let engine_share = (*LIMIT - connection_share(*LIMIT)) / 2;
+    (*LIMIT < AMPLE_LIMIT).then(|| i32::try_from(engine_share).unwrap_or(i32::MAX))
 }
 
 /// Makes new files and folders accessible by their owner only, whatever the umask was. Call it after unix sockets are
@@ -75,23 +75,23 @@ pub fn keep_private() {
 /// that access.
 pub fn warn_of_access(folder: &Path) {
     // A missing folder is created private. Other errors are reported when it is opened.
-    let Ok(found) = fs::metadata(folder) else {
+    let Ok(metadata) = fs::metadata(folder) else {
         return;
     };
-    if found.mode() & 0o777 != PRIVATE {
+    if metadata.mode() & 0o777 != PRIVATE_MODE {
         let error = format!(
             "directory {folder:?} exist, but the permission is \"{}\". The recommended permission is \"{}\" to \
              prevent possible unprivileged access to the data",
-            go_mode(found.mode(), "d"),
-            go_mode(PRIVATE, "")
+            format_go_mode(metadata.mode(), "d"),
+            format_go_mode(PRIVATE_MODE, "")
         );
         warn!(error, "check file permission");
     }
 }
 
 /// A mode as Go prints it.
-fn go_mode(mode: u32, kind: &str) -> String {
-    let special = SPECIAL.iter().filter(|(bit, _)| mode & bit != 0);
+fn format_go_mode(mode: u32, kind: &str) -> String {
+    let special = SPECIAL_BITS.iter().filter(|(bit, _)| mode & bit != 0);
     let mut text: String = kind
         .chars()
         .chain(special.map(|(_, letter)| *letter))
@@ -99,12 +99,14 @@ fn go_mode(mode: u32, kind: &str) -> String {
     if text.is_empty() {
         text.push('-');
     }
-    let bits = ACCESS.chars().zip((0..ACCESS.len()).rev());
+    let bits = PERMISSION_LETTERS
+        .chars()
+        .zip((0..PERMISSION_LETTERS.len()).rev());
     text.extend(bits.map(|(letter, bit)| if mode & (1 << bit) != 0 { letter } else { '-' }));
     text
 }
 
-fn client_share(limit: u64) -> u64 {
+fn connection_share(limit: u64) -> u64 {
     limit.saturating_sub(RESERVED).max(limit / 2)
 }
 
@@ -114,18 +116,18 @@ mod tests {
 
     #[test]
     fn modes_are_written_as_in_go() {
-        let of = |mode| go_mode(mode, "d");
-        let modes = [0o755, 0o2770, 0o1777, 0o4001].map(of);
+        let format = |mode| format_go_mode(mode, "d");
+        let modes = [0o755, 0o2770, 0o1777, 0o4001].map(format);
         assert_eq!(
             modes,
             ["drwxr-xr-x", "dgrwxrwx---", "dtrwxrwxrwx", "du--------x"]
         );
-        assert_eq!(go_mode(PRIVATE, ""), "-rwx------");
+        assert_eq!(format_go_mode(PRIVATE_MODE, ""), "-rwx------");
     }
 
     #[test]
-    fn connections_leave_files_to_the_rest() {
-        let shares = [0, 1024, 2048, 4096, u64::MAX].map(client_share);
+    fn connection_share_excludes_reserved_files() {
+        let shares = [0, 1024, 2048, 4096, u64::MAX].map(connection_share);
         assert_eq!(shares, [0, 512, 1024, 3072, u64::MAX - RESERVED]);
     }
 }

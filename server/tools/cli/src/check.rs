@@ -26,14 +26,14 @@ use wal::{LogSummary, OsVfs, Wal};
 
 /// Exits with 0 if the data is intact, 1 if it is damaged, and 2 if it could not be read.
 pub fn start(config: &Config, json: bool) -> ExitCode {
-    let report = run(config);
+    let report = check_data_dir(config);
     if json {
         print!("{}", report.to_json())
     } else {
         print!("{}", report.to_text())
     }
     match report.verdict() {
-        Verdict::Whole => ExitCode::SUCCESS,
+        Verdict::Intact => ExitCode::SUCCESS,
         Verdict::Damaged => ExitCode::from(FAILED),
         Verdict::Unchecked => ExitCode::from(USAGE),
     }
@@ -41,9 +41,9 @@ pub fn start(config: &Config, json: bool) -> ExitCode {
 
 /// The result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Verdict {
+enum Verdict {
     /// The data is intact.
-    Whole,
+    Intact,
     /// The data is damaged.
     Damaged,
     /// The data could not be read: a server uses it, or it does not exist.
@@ -56,7 +56,7 @@ struct Part {
     path: PathBuf,
     verdict: Verdict,
     /// Statistics about its contents.
-    facts: Map<String, Value>,
+    facts: Facts,
     /// Why it is not intact.
     problem: Option<String>,
 }
@@ -65,14 +65,14 @@ struct Part {
 type Facts = Map<String, Value>;
 
 /// The results of all parts, and notes about unused files.
-pub(crate) struct Report {
+struct Report {
     parts: Vec<Part>,
     notes: Vec<String>,
 }
 
 impl Report {
     /// The worst verdict of all parts.
-    pub fn verdict(&self) -> Verdict {
+    fn verdict(&self) -> Verdict {
         let verdicts = self.parts.iter().map(|part| part.verdict);
         // Certain damage outranks an unreadable part, which only may be damaged.
         let damaged = verdicts
@@ -82,15 +82,16 @@ impl Report {
     }
 
     /// Formats the report as text.
-    pub fn to_text(&self) -> String {
+    fn to_text(&self) -> String {
         let mut text = String::new();
         for part in &self.parts {
-            let facts = part.facts.iter();
-            let facts: Vec<String> = facts
+            let facts: Vec<String> = part
+                .facts
+                .iter()
                 .map(|(name, value)| format!("{name} {value}"))
                 .collect();
             text += &match part.verdict {
-                Verdict::Whole => format!("{} is whole", part.name),
+                Verdict::Intact => format!("{} is whole", part.name),
                 Verdict::Damaged => format!("{} is DAMAGED", part.name),
                 Verdict::Unchecked => format!("{} could not be checked", part.name),
             };
@@ -109,7 +110,7 @@ impl Report {
     }
 
     /// Formats the report as JSON.
-    pub fn to_json(&self) -> String {
+    fn to_json(&self) -> String {
         let parts: Vec<Value> = self
             .parts
             .iter()
@@ -130,54 +131,60 @@ impl Report {
 
 fn verdict_name(verdict: Verdict) -> &'static str {
     match verdict {
-        Verdict::Whole => "whole",
+        Verdict::Intact => "whole",
         Verdict::Damaged => "damaged",
         Verdict::Unchecked => "unchecked",
     }
 }
 
 /// Checks the data directory that `config` names.
-pub(crate) fn run(config: &Config) -> Report {
-    let places = datadir::DataPaths::of(config);
+fn check_data_dir(config: &Config) -> Report {
+    let paths = datadir::DataPaths::of(config);
     let mut report = Report {
         parts: Vec::new(),
         notes: Vec::new(),
     };
-    let verified = Wal::verify(&OsVfs::new(), &places.log, u64::MAX);
+
+    let verified = Wal::verify(&OsVfs::new(), &paths.log, u64::MAX);
     let log = verified.as_ref().ok().cloned();
     let facts = verified.map(|log| log_facts(&log));
-    report.add("log", &places.log, facts.map_err(anyhow::Error::from));
-    if places.engines().exists() {
-        report.add("engine", &places.engine(), check_engine(&places, log));
+    report.add("log", &paths.log, facts.map_err(anyhow::Error::from));
+    if paths.engines().exists() {
+        report.add("engine", &paths.engine(), check_engine(&paths, log));
     }
-    let left = places.database();
-    if left.exists() {
-        report.add_etcd_database(&left, places.engines().exists());
+
+    let etcd_database = paths.database();
+    if etcd_database.exists() {
+        report.add_etcd_database(&etcd_database, paths.engines().exists());
     }
-    match datadir::received::list_received(&places.snapshot_folder()) {
+
+    match datadir::received::list_received(&paths.snapshot_folder()) {
         Ok(received) => {
             for (_, path) in received {
-                let found = if path.is_dir() {
+                let facts = if path.is_dir() {
                     check_files(&path)
                 } else {
                     check_database(&path)
                 };
-                report.add("received snapshot", &path, found);
+                report.add("received snapshot", &path, facts);
             }
         }
-        Err(error) => report.add("snapshots", &places.snapshot_folder(), Err(error.into())),
+        Err(error) => report.add("snapshots", &paths.snapshot_folder(), Err(error.into())),
     }
+
+    // Only the log was found.
     if report.parts.len() == 1 {
-        let none = io::Error::new(
+        let not_found = io::Error::new(
             ErrorKind::NotFound,
             "neither a cairn's engine nor an etcd's",
         );
-        report.add("state", &config.data_dir, Err(none.into()));
+        report.add("state", &config.data_dir, Err(not_found.into()));
     }
+
     for folder in [
-        &places.log,
-        &places.snapshot_folder(),
-        &places.folder().to_owned(),
+        &paths.log,
+        &paths.snapshot_folder(),
+        &paths.folder().to_owned(),
     ] {
         report.note_leftovers(folder);
     }
@@ -185,12 +192,12 @@ pub(crate) fn run(config: &Config) -> Report {
 }
 
 impl Report {
-    fn add(&mut self, name: &'static str, path: &Path, found: anyhow::Result<Facts>) {
-        let (verdict, facts, problem) = match found {
-            Ok(facts) => (Verdict::Whole, facts, None),
+    fn add(&mut self, name: &'static str, path: &Path, result: anyhow::Result<Facts>) {
+        let (verdict, facts, problem) = match result {
+            Ok(facts) => (Verdict::Intact, facts, None),
             Err(error) => {
                 let problem = format_error(&error);
-                (verdict_of(&error), Map::new(), Some(problem))
+                (classify_error(&error), Map::new(), Some(problem))
             }
         };
         self.parts.push(Part {
@@ -204,13 +211,13 @@ impl Report {
 
     /// Checks the database that an etcd left, unless a start would ignore it.
     fn add_etcd_database(&mut self, file: &Path, has_engine: bool) {
-        let why = match database::inspect_etcd(file) {
-            Ok(database::EtcdDatabase::Nothing(why)) => why.to_owned(),
+        let reason = match database::inspect_etcd(file) {
+            Ok(database::EtcdDatabase::Nothing(reason)) => reason.to_owned(),
             Ok(database::EtcdDatabase::Damaged(error)) if has_engine => format_error(&error),
             Ok(_) | Err(_) => return self.add("etcd's database", file, check_database(file)),
         };
         self.notes.push(format!(
-            "not checked: {}, which an etcd left and no start needs: {why}",
+            "not checked: {}, which an etcd left and no start needs: {reason}",
             file.display()
         ));
     }
@@ -220,37 +227,37 @@ impl Report {
         // If the folder is unreadable, the checks of its contents have reported that.
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
             let path = entry.path();
-            let why = match path.extension().and_then(|extension| extension.to_str()) {
+            let description = match path.extension().and_then(|extension| extension.to_str()) {
                 Some("broken") => "a copy of a segment whose end a power cut had torn",
                 Some("superseded") => "older data that was renamed when newer data was imported",
                 Some("part") => "an incompletely received snapshot",
                 _ => continue,
             };
             self.notes
-                .push(format!("not checked: {}, {why}", path.display()));
+                .push(format!("not checked: {}, {description}", path.display()));
         }
     }
 }
 
 /// Classifies an error as damage or as a failure to read.
-fn verdict_of(error: &anyhow::Error) -> Verdict {
-    let unread = |cause: &(dyn std::error::Error + 'static)| {
-        let refused = cause.downcast_ref::<io::Error>().is_some_and(|cause| {
+fn classify_error(error: &anyhow::Error) -> Verdict {
+    let is_unreadable = |cause: &(dyn std::error::Error + 'static)| {
+        let is_inaccessible = cause.downcast_ref::<io::Error>().is_some_and(|cause| {
             matches!(
                 cause.kind(),
                 ErrorKind::WouldBlock | ErrorKind::PermissionDenied | ErrorKind::NotFound
             )
         });
-        let open = cause.downcast_ref::<OpenError>().is_some_and(|cause| {
+        let is_unopenable = cause.downcast_ref::<OpenError>().is_some_and(|cause| {
             matches!(
                 cause,
                 OpenError::Busy { .. } | OpenError::Newer { .. } | OpenError::Torn { .. }
             )
         });
-        let nothing = matches!(cause.downcast_ref(), Some(wal::Error::NotFound(_)));
-        refused || open || nothing || cause.is::<fs::TryLockError>()
+        let has_no_log = matches!(cause.downcast_ref(), Some(wal::Error::NotFound(_)));
+        is_inaccessible || is_unopenable || has_no_log || cause.is::<fs::TryLockError>()
     };
-    if error.chain().any(unread) {
+    if error.chain().any(is_unreadable) {
         Verdict::Unchecked
     } else {
         Verdict::Damaged
@@ -265,7 +272,7 @@ fn into_facts(json: Value) -> Facts {
 }
 
 fn log_facts(log: &LogSummary) -> Facts {
-    let mut found = into_facts(json!({
+    let mut facts = into_facts(json!({
         "member": format!("{:x}", log.metadata.node_id),
         "cluster": format!("{:x}", log.metadata.cluster_id),
         "segments": log.segments,
@@ -279,34 +286,38 @@ fn log_facts(log: &LogSummary) -> Facts {
             "{} at byte {offset}: the next start cuts off what a power cut tore there",
             segment.display()
         );
-        found.insert("torn".to_owned(), message.into());
+        facts.insert("torn".to_owned(), message.into());
     }
-    found
+    facts
 }
 
 /// Reads the engine, and compares it with the WAL if that is intact.
-fn check_engine(places: &datadir::DataPaths, log: Option<LogSummary>) -> anyhow::Result<Facts> {
-    let folder = places.engine();
+fn check_engine(paths: &datadir::DataPaths, log: Option<LogSummary>) -> anyhow::Result<Facts> {
+    let folder = paths.engine();
     let engine = RocksEngine::open_to_read(&folder, &engine::Options::default())?;
     let rows = engine.verify()?;
     let engine = Arc::new(engine);
+
     let persisted = state::persisted(&*engine)?.context("the engine has no state")?;
     let options = state::Options {
         member_id: log.as_ref().map_or(0, |log| log.metadata.node_id),
+        // No quota.
         quota_bytes: -1,
         max_learners: usize::MAX,
         min_lease_ttl: 1,
     };
     let published = Machine::open(Arc::clone(&engine), options)?.published();
     let checked = published.view.check()?;
+
     let applied = persisted.applied.index;
     ensure!(
         applied == 0 || !published.members.is_empty(),
         "the state has no members"
     );
     if let Some(log) = log {
-        check_log_continues(places, &log, applied)?;
+        check_log_continues(paths, &log, applied)?;
     }
+
     Ok(into_facts(json!({
         "rows": rows,
         "applied": applied,
@@ -323,23 +334,23 @@ fn check_engine(places: &datadir::DataPaths, log: Option<LogSummary>) -> anyhow:
 
 /// Checks that the WAL continues the engine, as a start requires.
 fn check_log_continues(
-    places: &datadir::DataPaths,
+    paths: &datadir::DataPaths,
     log: &LogSummary,
     applied: u64,
 ) -> anyhow::Result<()> {
-    let folder = places.engine();
+    let folder = paths.engine();
     let owner = engine::owner(&folder)?.unwrap_or_default();
-    let wanted = datadir::owner(&log.metadata);
+    let log_owner = datadir::owner(&log.metadata);
     ensure!(
-        owner == wanted,
-        "the engine in {} is that of {owner:?}, and the log is that of {wanted:?}",
+        owner == log_owner,
+        "the engine in {} is that of {owner:?}, and the log is that of {log_owner:?}",
         folder.display()
     );
     if applied < log.start.index {
         // The WAL must reach further back, unless the snapshot of its record is waiting to be installed.
-        let received = datadir::received::list_received(&places.snapshot_folder())?;
+        let received = datadir::received::list_received(&paths.snapshot_folder())?;
         if !received.iter().any(|(index, _)| *index == log.start.index) {
-            Wal::verify(&OsVfs::new(), &places.log, applied)?;
+            Wal::verify(&OsVfs::new(), &paths.log, applied)?;
         }
     }
     ensure!(
@@ -368,7 +379,7 @@ fn check_database(file: &Path) -> anyhow::Result<Facts> {
         "applied": checked.applied,
         "buckets": checked.buckets,
         "rows": checked.rows,
-        "checksum": if checked.summed {
+        "checksum": if checked.has_checksum {
             "fits"
         } else {
             "none: pages are checked, and a value that changed is not seen"

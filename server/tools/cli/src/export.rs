@@ -22,7 +22,7 @@ use wal::{OsVfs, SnapshotMark, Wal};
 /// Size of the write buffer for the database file.
 const BUFFER_BYTES: usize = 1 << 20;
 /// Suffix of the directory while it is incomplete. Only the export uses it.
-const DRAFT: &str = ".cairn-export";
+const DRAFT_SUFFIX: &str = ".cairn-export";
 
 /// Runs `cairn export`, and returns its exit code.
 pub fn start(config: &Config, output: &Path) -> ExitCode {
@@ -48,34 +48,35 @@ pub fn start(config: &Config, output: &Path) -> ExitCode {
 /// The export failed. `output` does not exist then.
 fn run(config: &Config, output: &Path) -> anyhow::Result<()> {
     files::keep_private();
-    let places = datadir::DataPaths::of(config);
+    let paths = datadir::DataPaths::of(config);
     ensure!(
         !output.exists(),
         "{} is there already; name a directory that is not",
         output.display()
     );
     ensure!(
-        datadir::has_data(config)? && places.engines().exists(),
+        datadir::has_data(config)? && paths.engines().exists(),
         "there is no data of a cairn in {}",
         config.data_dir.display()
     );
+
     // Build under a temporary name, so that a directory with the final name is always complete.
-    let draft = draft_of(output)?;
-    clear(&draft)?;
-    let made = write_data_dir(&places, &draft, config.wal_segment_bytes)
+    let draft = draft_path(output)?;
+    remove_old_draft(&draft)?;
+    let exported = write_data_dir(&paths, &draft, config.wal_segment_bytes)
         .inspect(|()| failpoint::EXPORT_BEFORE_RENAME.hit())
         .and_then(|()| Ok(fs::rename(&draft, output)?))
         .inspect(|()| failpoint::EXPORT_BEFORE_DIR_SYNC.hit())
         .and_then(|()| sync_folder(folder_of(&draft)));
-    if made.is_err() {
+    if exported.is_err() {
         // Remove the partial output.
         let _ = fs::remove_dir_all(&draft);
     }
-    made.with_context(|| format!("could not export to {}", output.display()))
+    exported.with_context(|| format!("could not export to {}", output.display()))
 }
 
 /// Removes the leftovers of an interrupted export. Refuses a folder of that name that holds anything else.
-fn clear(draft: &Path) -> anyhow::Result<()> {
+fn remove_old_draft(draft: &Path) -> anyhow::Result<()> {
     let names = match fs::read_dir(draft) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         names => names.with_context(|| format!("could not read {}", draft.display()))?,
@@ -91,30 +92,31 @@ fn clear(draft: &Path) -> anyhow::Result<()> {
     fs::remove_dir_all(draft).with_context(|| format!("could not remove {}", draft.display()))
 }
 
-fn draft_of(output: &Path) -> anyhow::Result<PathBuf> {
+fn draft_path(output: &Path) -> anyhow::Result<PathBuf> {
     let Some(name) = output.file_name() else {
         bail!("{} is no name for a directory", output.display());
     };
     let mut draft = name.to_owned();
-    draft.push(DRAFT);
+    draft.push(DRAFT_SUFFIX);
     Ok(output.with_file_name(draft))
 }
 
 fn write_data_dir(
-    places: &datadir::DataPaths,
+    paths: &datadir::DataPaths,
     draft: &Path,
     segment_bytes: u64,
 ) -> anyhow::Result<()> {
     // RocksDB's lock keeps other processes out.
-    let engine = Arc::new(places.engines().open()?);
+    let engine = Arc::new(paths.engines().open()?);
     let options = state::Options {
         member_id: 0,
+        // No quota.
         quota_bytes: -1,
         max_learners: usize::MAX,
         min_lease_ttl: 1,
     };
     datadir::complete_state(&engine, options, |index| {
-        let (_, log) = Wal::read(&OsVfs::new(), &places.log, index).ok()?;
+        let (_, log) = Wal::read(&OsVfs::new(), &paths.log, index).ok()?;
         log.term(index)
     })?;
     let persisted = state::persisted(&*engine)?.context("nothing is in it yet")?;
@@ -123,11 +125,13 @@ fn write_data_dir(
         published.applied == persisted.applied,
         "the engine was not closed properly; start cairn on it once and end it"
     );
-    let (wal, snap) = (draft.join("member/wal"), draft.join("member/snap"));
+
+    let wal = draft.join("member/wal");
+    let snap = draft.join("member/snap");
     for folder in [&wal, &snap] {
         datadir::make_private(folder)?;
     }
-    copy_log(&places.log, &wal)?;
+    copy_log(&paths.log, &wal)?;
     failpoint::EXPORT_AFTER_LOG.hit();
     write_database(&published, &snap.join("db"))?;
     failpoint::EXPORT_AFTER_DATABASE.hit();
@@ -139,6 +143,7 @@ fn write_data_dir(
     // Write the file before the WAL record: etcd needs a file for each record, but no record for each file.
     write_snap(&published, &snap)?;
     failpoint::EXPORT_AFTER_SNAP.hit();
+
     let options = wal::Options {
         segment_bytes,
         prepare_ahead: false,
@@ -149,6 +154,7 @@ fn write_data_dir(
         .context("could not write to the copy of the log")?;
     log.release(mark.index)
         .context("could not shorten the copy of the log")?;
+
     for folder in [&snap, &draft.join("member"), draft] {
         sync_folder(folder)?;
     }

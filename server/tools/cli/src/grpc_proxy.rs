@@ -56,12 +56,14 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
         address = proxy.listen_addr,
         "listening for gRPC proxy client requests"
     );
+
     let calls = call_settings(proxy).await?;
     tasks.spawn(Arc::clone(&calls.tls).reload_on_change());
     if let Some(tls) = &tls {
         tasks.spawn(Arc::clone(tls).reload_on_change());
     }
     check_endpoints(&calls.endpoints, &bound, &proxy.listen_addr).await?;
+
     let endpoints = calls.endpoints.clone();
     let host = uname().nodename().to_string_lossy().into_owned();
     let grpc = Grpc::new(&GrpcOptions {
@@ -76,16 +78,18 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
             ttl: proxy.resolver_ttl,
         },
     })?;
-    let sync = proxy.calls.auto_sync_interval;
-    let _own = grpc.start((!sync.is_zero()).then_some(sync));
+    let sync_interval = proxy.calls.auto_sync_interval;
+    let _background_tasks = grpc.start((!sync_interval.is_zero()).then_some(sync_interval));
+
     let meter = Arc::new(Meter::default());
-    let pages = pages(&grpc, &meter);
+    let pages = status_pages(&grpc, &meter);
     // Nothing sends a stop: a signal ends the process.
     let (_stop, stopped) = watch::channel(false);
     let tls_mode = || match &tls {
         Some(tls) => TlsMode::Tls(Acceptor::new(Arc::clone(tls), false)),
         None => TlsMode::Plain,
     };
+
     if !proxy.metrics_addr.is_empty() {
         let bound = bind_metrics(&proxy.metrics_addr, options)?;
         info!(
@@ -102,21 +106,23 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
         tasks.spawn(serving);
         info!("gRPC proxy server metrics URL serving");
     }
-    let mut other = pages;
+
+    let mut http_routes = pages;
     if proxy.enable_pprof {
-        other = other.merge(listen::pprof::router());
+        http_routes = http_routes.merge(listen::pprof::router());
         info!(path = "/debug/pprof", "gRPC proxy enabled pprof");
     }
-    let never = SlowThresholds {
+    let never_slow = SlowThresholds {
         unary: Duration::MAX,
         apply: Duration::MAX,
     };
     // The proxy limits the memory for its clients itself.
-    let counted = |calls| with_metrics(calls, meter, Budget::unlimited(), never, None);
-    let mut router = grpc.router(counted, other);
+    let add_metrics = |calls| with_metrics(calls, meter, Budget::unlimited(), never_slow, None);
+    let mut router = grpc.router(add_metrics, http_routes);
     if proxy.log_requests {
         router = router.layer(from_fn(log_request));
     }
+
     info!(
         address = proxy.listen_addr,
         ?endpoints,
@@ -140,23 +146,26 @@ async fn check_endpoints(
     let BoundSockets::Tcp(listener) = bound else {
         return Ok(());
     };
-    let own = listener.local_addr()?;
+    let listen_address = listener.local_addr()?;
     for endpoint in endpoints {
         let url = if endpoint.contains("://") {
             Url::parse(endpoint)
         } else {
             Url::parse(&format!("http://{endpoint}"))
         };
-        let place = url
+        let host_and_port = url
             .ok()
             .and_then(|url| Some((url.host_str()?.to_owned(), url.port()?)));
         // Endpoints that are invalid or cannot be resolved yet are reported when they are called.
-        let Some((host, port)) = place.filter(|(_, port)| *port == own.port()) else {
+        let Some((host, port)) = host_and_port.filter(|(_, port)| *port == listen_address.port())
+        else {
             continue;
         };
-        let found = resolve(&host, port).await.unwrap_or_default();
+        let addresses = resolve(&host, port).await.unwrap_or_default();
         ensure!(
-            !found.iter().any(|address| leads_to(*address, own)),
+            !addresses
+                .iter()
+                .any(|address| leads_to(*address, listen_address)),
             "the endpoint {endpoint} is this proxy itself, which listens on {listen_addr}: give those of \
              members in --endpoints"
         );
@@ -171,8 +180,8 @@ fn bind(address: &str, options: listen::Options) -> anyhow::Result<BoundSockets>
     let listen = |host: &str| {
         // In a URL, the `%` before an IPv6 zone is escaped.
         let host = host.replace('%', "%25");
-        let url = Url::parse(&format!("http://{host}:{port}"));
-        let url = url.with_context(|| format!("listen tcp: lookup tcp/{port}: unknown port"))?;
+        let url = Url::parse(&format!("http://{host}:{port}"))
+            .with_context(|| format!("listen tcp: lookup tcp/{port}: unknown port"))?;
         listen::bind(&url, options).with_context(|| format!("listen tcp {address}"))
     };
     match host {
@@ -182,9 +191,10 @@ fn bind(address: &str, options: listen::Options) -> anyhow::Result<BoundSockets>
 }
 
 fn bind_metrics(address: &str, options: listen::Options) -> anyhow::Result<BoundSockets> {
-    let url = Url::parse(address).ok();
-    let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
-    let url = url.with_context(|| format!("cannot parse {address:?}"))?;
+    let url = Url::parse(address)
+        .ok()
+        .filter(|url| matches!(url.scheme(), "http" | "https"))
+        .with_context(|| format!("cannot parse {address:?}"))?;
     listen::bind(&url, options)
 }
 
@@ -201,18 +211,22 @@ fn listen_tls(proxy: &GrpcProxy, tls: &ListenTls) -> anyhow::Result<Arc<Tls>> {
         Some(certificate) => to_tls_pair(certificate),
         None => {
             let folder = proxy.data_dir.join(SELF_MADE).join("proxy");
-            let url = Url::parse(&format!("https://{}", proxy.listen_addr));
-            let url = url.with_context(|| format!("cannot parse {:?}", proxy.listen_addr))?;
+            let url = Url::parse(&format!("https://{}", proxy.listen_addr))
+                .with_context(|| format!("cannot parse {:?}", proxy.listen_addr))?;
             self_signed_pair(&folder, &[url], tls.self_signed_years)?
         }
     };
-    let version = |is: bool, version: Version| is.then_some(version);
+
     let options = tls::Options {
         certificate: Some(certificate),
         trusted_ca: tls.trusted_ca.clone(),
         revoked: tls.crl.clone(),
-        min_version: version(tls.min_is_13, Version::Tls13).unwrap_or_default(),
-        max_version: version(tls.max_is_12, Version::Tls12),
+        min_version: if tls.min_is_13 {
+            Version::Tls13
+        } else {
+            Version::default()
+        },
+        max_version: tls.max_is_12.then_some(Version::Tls12),
         cipher_suites: tls.cipher_suites.clone(),
         ..tls::Options::default()
     };
@@ -234,14 +248,15 @@ async fn call_settings(proxy: &GrpcProxy) -> anyhow::Result<Calls> {
             insecure: proxy.insecure_discovery,
             trusted_ca: calls.ca.as_deref(),
         };
-        let found = records.members().await?.urls();
-        if !found.is_empty() {
-            endpoints = found;
+        let discovered = records.members().await?.urls();
+        if !discovered.is_empty() {
+            endpoints = discovered;
         }
     }
     if endpoints.is_empty() {
         bail!("etcdclient: no available endpoints");
     }
+
     let options = tls::Options {
         client_certificate: calls.certificate.as_ref().map(to_tls_pair),
         forbids_common_name: true,
@@ -264,6 +279,7 @@ async fn call_settings(proxy: &GrpcProxy) -> anyhow::Result<Calls> {
             "gRPC proxy client TLS"
         );
     }
+
     Ok(Calls {
         endpoints,
         secure,
@@ -277,20 +293,22 @@ async fn call_settings(proxy: &GrpcProxy) -> anyhow::Result<Calls> {
 }
 
 /// The HTTP endpoints: health and metrics, of the members and of the proxy.
-fn pages(grpc: &Grpc, meter: &Arc<Meter>) -> Router {
-    let members = grpc.clone();
+fn status_pages(grpc: &Grpc, meter: &Arc<Meter>) -> Router {
+    let proxy = grpc.clone();
     let health = move || {
-        let grpc = members.clone();
+        let grpc = proxy.clone();
         async move { health_response(grpc.health().await) }
     };
-    let itself = grpc.clone();
+
+    let proxy = grpc.clone();
     let proxy_health = move || {
-        let grpc = itself.clone();
+        let grpc = proxy.clone();
         async move { health_response(grpc.proxy_health().await) }
     };
-    let members = grpc.clone();
+
+    let proxy = grpc.clone();
     let metrics = move |headers: HeaderMap| {
-        let grpc = members.clone();
+        let grpc = proxy.clone();
         async move {
             match grpc.member_metrics(&headers).await {
                 Ok(metrics) => {
@@ -304,13 +322,16 @@ fn pages(grpc: &Grpc, meter: &Arc<Meter>) -> Router {
             }
         }
     };
-    let (itself, meter) = (grpc.clone(), Arc::clone(meter));
+
+    let proxy = grpc.clone();
+    let meter = Arc::clone(meter);
     let proxy_metrics = move || {
         let mut text = process_metrics();
-        itself.write_metrics(&mut text);
+        proxy.write_metrics(&mut text);
         meter.write(&mut text);
         async move { ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text.0).into_response() }
     };
+
     Router::new()
         .route("/health", get(health))
         .route("/proxy/health", get(proxy_health))
@@ -336,8 +357,9 @@ fn health_response(health: Result<(), String>) -> Response {
 async fn log_request(request: Request, next: Next) -> Response {
     let path = request.uri().path().trim_start_matches('/');
     let (service, method) = path.split_once('/').unwrap_or((path, ""));
-    let remote = request.extensions().get::<Remote>();
-    let remote = remote
+    let remote = request
+        .extensions()
+        .get::<Remote>()
         .map(|remote| remote.0.to_string())
         .unwrap_or_default();
     info!(

@@ -42,6 +42,7 @@ async fn run(settings: &Mcp) -> anyhow::Result<()> {
         prefix: settings.prefix.clone(),
         allow_delete: settings.allow_delete,
     });
+
     let signalled = async {
         if let Err(error) = wait_for_signal().await {
             error!(error = format_error(&error), "stopping the MCP server");
@@ -72,6 +73,7 @@ async fn serve_http(
     })?;
     let address = SocketAddr::new(http.address.ip(), listener.local_addr()?.port());
     let scheme = http.certificate.as_ref().map_or("http", |_| "https");
+
     let mut options = HttpOptions {
         required: if http.require_user {
             Required::User
@@ -92,7 +94,8 @@ async fn serve_http(
         // The server's own origin. It serves no pages, so no script has that origin.
         options.origins.push(format!("{scheme}://{address}"));
     }
-    let limits = listen::Options {
+
+    let listen_options = listen::Options {
         max_concurrent_streams: MAX_STREAMS,
         ..listen::Options::PAGES
     };
@@ -100,6 +103,7 @@ async fn serve_http(
     // A refusal comes before the body is read, and curl would lose it to the reset of its stream.
     let router = api::with_draining(server.router(options));
     let bound = BoundSockets::Tcp(listener);
+
     let stopping = async {
         signalled.await;
         server.stop();
@@ -110,7 +114,15 @@ async fn serve_http(
         let url = format!("{scheme}://{address}{}", mcp::PATH);
         info!(url, "serving MCP over HTTP");
         systemd::notify_ready();
-        listen::serve(bound, listen::CLIENT, tls_mode, router, limits, stopped).await;
+        listen::serve(
+            bound,
+            listen::CLIENT,
+            tls_mode,
+            router,
+            listen_options,
+            stopped,
+        )
+        .await;
     };
     futures::future::join(stopping, serving).await;
     Ok(())

@@ -5,17 +5,18 @@ use std::net::{SocketAddr, UdpSocket};
 /// Whether a connection to `endpoint` reaches the listener at `listener`. A proxy with such an endpoint connects to
 /// itself without end.
 pub(crate) fn leads_to(endpoint: SocketAddr, listener: SocketAddr) -> bool {
-    let (to, own) = (endpoint.ip().to_canonical(), listener.ip().to_canonical());
+    let endpoint_ip = endpoint.ip().to_canonical();
+    let listener_ip = listener.ip().to_canonical();
     if endpoint.port() != listener.port() {
         return false;
     }
     // A connection to the unspecified address reaches this machine.
-    let to_itself = to.is_unspecified() || to.is_loopback();
-    if own.is_unspecified() {
+    let is_local = endpoint_ip.is_unspecified() || endpoint_ip.is_loopback();
+    if listener_ip.is_unspecified() {
         // Only an address of this machine can be bound. Nothing is sent.
-        to_itself || UdpSocket::bind((to, 0)).is_ok()
+        is_local || UdpSocket::bind((endpoint_ip, 0)).is_ok()
     } else {
-        to == own || to.is_unspecified() && own.is_loopback()
+        endpoint_ip == listener_ip || endpoint_ip.is_unspecified() && listener_ip.is_loopback()
     }
 }
 
@@ -26,8 +27,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proxy_knows_its_own_addresses() {
-        let leads = |endpoint: &str, listener: &str| {
+    fn loop_is_detected_for_own_addresses_only() {
+        let is_loop = |endpoint: &str, listener: &str| {
             leads_to(endpoint.parse().unwrap(), listener.parse().unwrap())
         };
         for (endpoint, listener) in [
@@ -38,7 +39,7 @@ mod tests {
             ("[::ffff:127.0.0.1]:5", "127.0.0.1:5"),
             ("0.0.0.0:5", "127.0.0.1:5"),
         ] {
-            assert!(leads(endpoint, listener), "{endpoint} {listener}");
+            assert!(is_loop(endpoint, listener), "{endpoint} {listener}");
         }
         for (endpoint, listener) in [
             ("127.0.0.1:6", "0.0.0.0:5"),
@@ -47,7 +48,7 @@ mod tests {
             ("192.0.2.1:5", "0.0.0.0:5"),
             ("[2001:db8::1]:5", "[::]:5"),
         ] {
-            assert!(!leads(endpoint, listener), "{endpoint} {listener}");
+            assert!(!is_loop(endpoint, listener), "{endpoint} {listener}");
         }
     }
 }

@@ -30,7 +30,7 @@ async fn run(Snapshot { files, task }: Snapshot) -> Result<(), CommandError> {
         SnapshotTask::Save { client, limit } => save::save(&client, limit, file).await,
         SnapshotTask::Status { write_out } => status::print(file, &write_out),
         SnapshotTask::Verify => verify(file),
-        SnapshotTask::Restore(wanted) => restore::restore(file, *wanted).await,
+        SnapshotTask::Restore(settings) => restore::restore(file, *settings).await,
     }
 }
 

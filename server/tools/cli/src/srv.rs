@@ -29,22 +29,23 @@ impl Records<'_> {
     pub async fn members(&self) -> anyhow::Result<Clients> {
         let domain = self.domain;
         let resolver = Resolver::from_system()?;
-        let found = resolver.lookup_endpoints(domain, self.service_name).await?;
-        let endpoints = found.urls();
+        let discovered = resolver.lookup_endpoints(domain, self.service_name).await?;
+        let endpoints = discovered.urls();
         info!(
             "srv-server" = domain,
             ?endpoints,
             "discovered cluster from SRV"
         );
         if self.insecure {
-            return Ok(found);
+            return Ok(discovered);
         }
+
         info!(
             "srv-server" = domain,
             ?endpoints,
             "validating discovered SRV endpoints"
         );
-        let (valid, problems) = validate(found, self.trusted_ca).await;
+        let (valid, problems) = validate(discovered, self.trusted_ca).await;
         let endpoints = valid.urls();
         if problems.is_empty() {
             info!(
@@ -66,7 +67,7 @@ impl Records<'_> {
 
 /// Keeps the reachable `https` endpoints. As in etcd, it tests only the TCP connection. Clients verify the certificate
 /// themselves, because their connections are passed through.
-async fn validate(found: Clients, trusted_ca: Option<&Path>) -> (Clients, Vec<String>) {
+async fn validate(discovered: Clients, trusted_ca: Option<&Path>) -> (Clients, Vec<String>) {
     if let Some(ca) = trusted_ca {
         let options = tls::Options {
             trusted_ca: Some(ca.to_owned()),
@@ -76,8 +77,10 @@ async fn validate(found: Clients, trusted_ca: Option<&Path>) -> (Clients, Vec<St
             return (Clients::default(), vec![error.to_string()]);
         }
     }
-    let (mut valid, mut problems) = (Clients::default(), Vec::new());
-    for (url, (record, scheme)) in found.urls().into_iter().zip(found.0) {
+
+    let mut valid = Clients::default();
+    let mut problems = Vec::new();
+    for (url, (record, scheme)) in discovered.urls().into_iter().zip(discovered.0) {
         if scheme != "https" {
             problems.push(format!("{url:?} is insecure"));
             continue;

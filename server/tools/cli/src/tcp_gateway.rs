@@ -36,7 +36,7 @@ pub fn start(gateway: &TcpGateway) -> ExitCode {
 
 /// Returns only on an error. As in etcd, flag errors go to standard output.
 async fn run(gateway: &TcpGateway) -> anyhow::Result<()> {
-    let found = match gateway.discovery_srv.as_str() {
+    let discovered = match gateway.discovery_srv.as_str() {
         "" => Clients::default(),
         domain => {
             let records = Records {
@@ -48,10 +48,10 @@ async fn run(gateway: &TcpGateway) -> anyhow::Result<()> {
             records.members().await?
         }
     };
-    let endpoints = if found.0.is_empty() {
+    let endpoints = if discovered.0.is_empty() {
         parse_endpoints(&gateway.endpoints)
     } else {
-        Ok(found
+        Ok(discovered
             .0
             .into_iter()
             .map(|(record, _)| Endpoint {
@@ -66,12 +66,14 @@ async fn run(gateway: &TcpGateway) -> anyhow::Result<()> {
         Ok(endpoints) => endpoints,
         Err(endpoint) => return exit_with(&format!("error parsing endpoint {endpoint:?}")),
     };
-    let address = match check(&gateway.listen_addr, &endpoints).await {
+
+    let address = match resolve_listen_address(&gateway.listen_addr, &endpoints).await {
         Ok(address) => address,
         Err(problem) => return exit_with(&problem),
     };
-    let listener = listen::bind_tcp(address, false);
-    let listener = listener.with_context(|| format!("listen tcp {}", gateway.listen_addr))?;
+    let listener = listen::bind_tcp(address, false)
+        .with_context(|| format!("listen tcp {}", gateway.listen_addr))?;
+
     // Each client needs two file descriptors.
     let max_connections = (files::for_connections() / 2).clamp(1, MAX_CONNECTIONS);
     let options = Options {
@@ -100,9 +102,11 @@ fn exit_with(problem: &str) -> anyhow::Result<()> {
 fn parse_endpoints(endpoints: &[String]) -> Result<Vec<Endpoint>, String> {
     let endpoint = |text: &String| {
         let url = Url::parse(text).ok();
-        let authority = url.as_ref().map(Url::authority);
-        let authority = authority.filter(|authority| !authority.is_empty());
-        let authority = authority.unwrap_or(text);
+        let authority = url
+            .as_ref()
+            .map(Url::authority)
+            .filter(|authority| !authority.is_empty())
+            .unwrap_or(text);
         let named = split_host_port(authority)
             .and_then(|(host, port)| Some(Endpoint::new(host.to_owned(), port.parse().ok()?)));
         named.ok_or_else(|| authority.to_owned())
@@ -115,30 +119,36 @@ fn parse_endpoints(endpoints: &[String]) -> Result<Vec<Endpoint>, String> {
 ///
 /// # Errors
 /// etcd's message for the problem.
-async fn check(listen_addr: &str, endpoints: &[Endpoint]) -> Result<SocketAddr, String> {
+async fn resolve_listen_address(
+    listen_addr: &str,
+    endpoints: &[Endpoint],
+) -> Result<SocketAddr, String> {
     let invalid = || format!("failed to validate listen address: {listen_addr}");
     let (listen_host, listen_port) = split_host_port(listen_addr).ok_or_else(invalid)?;
     let lookup = async |host: &str| -> Option<Vec<IpAddr>> {
-        let found = resolve(host, 0).await.ok()?;
-        Some(found.iter().map(SocketAddr::ip).collect())
+        let addresses = resolve(host, 0).await.ok()?;
+        Some(addresses.iter().map(SocketAddr::ip).collect())
     };
-    let own = lookup(listen_host).await;
-    let own = own.ok_or_else(|| format!("failed to resolve listen host: {listen_host}"))?;
+    let listen_ips = lookup(listen_host)
+        .await
+        .ok_or_else(|| format!("failed to resolve listen host: {listen_host}"))?;
     let listen_port = listen_port.parse().ok();
+
     for endpoint in endpoints {
-        let (host, port) = (&endpoint.host, endpoint.port);
-        let found = lookup(host).await;
-        let found = found.ok_or_else(|| format!("failed to resolve endpoint host: {host}"))?;
+        let host = &endpoint.host;
+        let port = endpoint.port;
+        let addresses = lookup(host)
+            .await
+            .ok_or_else(|| format!("failed to resolve endpoint host: {host}"))?;
         let leads_here = |address: &&IpAddr| {
-            let mut own = own.iter().zip(listen_port);
-            own.any(|(own, own_port)| {
+            listen_ips.iter().zip(listen_port).any(|(ip, listen_port)| {
                 leads_to(
                     SocketAddr::new(**address, port),
-                    SocketAddr::new(*own, own_port),
+                    SocketAddr::new(*ip, listen_port),
                 )
             })
         };
-        if let Some(address) = found.iter().find(leads_here) {
+        if let Some(address) = addresses.iter().find(leads_here) {
             return Err(format!(
                 "SRV or endpoint ({host}:{port}->{address}:{port}) should not resolve to the \
                  gateway listen addr ({listen_addr})"
@@ -148,7 +158,11 @@ async fn check(listen_addr: &str, endpoints: &[Endpoint]) -> Result<SocketAddr, 
     if endpoints.is_empty() {
         return Err("no endpoints found".to_owned());
     }
-    let address = own.iter().find(|address| address.is_ipv4()).or(own.first());
+
+    let address = listen_ips
+        .iter()
+        .find(|address| address.is_ipv4())
+        .or(listen_ips.first());
     let port = listen_port.ok_or_else(invalid)?;
     let address = address.ok_or_else(|| format!("failed to resolve listen host: {listen_host}"))?;
     Ok(SocketAddr::new(*address, port))
@@ -161,17 +175,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_taken_with_and_without_a_scheme() {
-        let listed = |text: &str| parse_endpoints(&[text.to_owned()]).map(|mut all| all.remove(0));
+    fn endpoints_parse_with_and_without_scheme() {
+        let parse = |text: &str| parse_endpoints(&[text.to_owned()]).map(|mut all| all.remove(0));
         for text in [
             "a.example:1",
             "http://a.example:1",
             "https://user@a.example:1/path",
         ] {
             let endpoint = Endpoint::new("a.example".to_owned(), 1);
-            assert_eq!(listed(text), Ok(endpoint), "{text}");
+            assert_eq!(parse(text), Ok(endpoint), "{text}");
         }
-        assert_eq!(listed("[::1]:5").unwrap().host, "::1");
+        assert_eq!(parse("[::1]:5").unwrap().host, "::1");
         for (text, message) in [
             ("a", "a"),
             ("a:b", "a:b"),
@@ -179,21 +193,27 @@ mod tests {
             ("http://a", "a"),
             ("unix:///a", "unix:///a"),
         ] {
-            assert_eq!(listed(text), Err(message.to_owned()), "{text}");
+            assert_eq!(parse(text), Err(message.to_owned()), "{text}");
         }
     }
 
     #[tokio::test]
-    async fn a_gateway_does_not_lead_to_itself() {
+    async fn endpoint_at_listen_address_is_refused() {
         let endpoint = |port| vec![Endpoint::new("localhost".to_owned(), port)];
-        let own = check("127.0.0.1:5", &endpoint(5)).await.unwrap_err();
+        let error = resolve_listen_address("127.0.0.1:5", &endpoint(5))
+            .await
+            .unwrap_err();
         assert!(
-            own.contains("should not resolve to the gateway listen addr"),
-            "{own}"
+            error.contains("should not resolve to the gateway listen addr"),
+            "{error}"
         );
-        let own = check("0.0.0.0:5", &endpoint(5)).await.unwrap_err();
-        assert!(own.contains("(localhost:5->"), "{own}");
-        let address = check("localhost:5", &endpoint(6)).await.unwrap();
+        let error = resolve_listen_address("0.0.0.0:5", &endpoint(5))
+            .await
+            .unwrap_err();
+        assert!(error.contains("(localhost:5->"), "{error}");
+        let address = resolve_listen_address("localhost:5", &endpoint(6))
+            .await
+            .unwrap();
         assert_eq!(address, SocketAddr::from(([127, 0, 0, 1], 5)));
     }
 }

@@ -101,7 +101,7 @@ pub(super) type Unit = (&'static str, &'static str);
 /// Builds a profile, and deduplicates strings, functions and locations.
 pub(super) struct Builder {
     profile: Profile,
-    texts: HashMap<String, i64>,
+    string_indexes: HashMap<String, i64>,
     functions: HashMap<String, u64>,
     locations: HashMap<Vec<(u64, u32)>, u64>,
 }
@@ -111,40 +111,40 @@ impl Builder {
     pub fn new(types: &[Unit], period_type: Unit, period: i64, began: SystemTime) -> Self {
         let mut builder = Self {
             profile: Profile::default(),
-            texts: HashMap::new(),
+            string_indexes: HashMap::new(),
             functions: HashMap::new(),
             locations: HashMap::new(),
         };
         // The format requires an empty first string.
-        builder.text("");
-        builder.profile.sample_type = types.iter().map(|of| builder.value_type(*of)).collect();
+        builder.intern("");
+        builder.profile.sample_type = types.iter().map(|unit| builder.value_type(*unit)).collect();
         builder.profile.period_type = Some(builder.value_type(period_type));
         builder.profile.period = period;
-        let since = began.duration_since(UNIX_EPOCH).unwrap_or_default();
-        builder.profile.time_nanos = i64::try_from(since.as_nanos()).unwrap_or_default();
+        let since_epoch = began.duration_since(UNIX_EPOCH).unwrap_or_default();
+        builder.profile.time_nanos = i64::try_from(since_epoch.as_nanos()).unwrap_or_default();
         builder
     }
 
     /// Sets the duration of the profile.
-    pub fn set_duration(&mut self, length: Duration) {
-        self.profile.duration_nanos = i64::try_from(length.as_nanos()).unwrap_or_default();
+    pub fn set_duration(&mut self, duration: Duration) {
+        self.profile.duration_nanos = i64::try_from(duration.as_nanos()).unwrap_or_default();
     }
 
     /// Sets the sample type that tools show by default.
     pub fn set_default_type(&mut self, name: &str) {
-        self.profile.default_sample_type = self.text(name);
+        self.profile.default_sample_type = self.intern(name);
     }
 
     /// Makes tools drop the functions whose whole name matches this regular expression, and their callees.
     pub fn hide_functions(&mut self, functions: &str) {
-        self.profile.drop_frames = self.text(functions);
+        self.profile.drop_frames = self.intern(functions);
     }
 
     /// Adds a sample: the locations of its stack, leaf first, and one value of each type.
     pub fn sample(&mut self, stack: Vec<u64>, value: Vec<i64>, label: Option<(&str, &str)>) {
         let label = label.map(|(key, text)| Label {
-            key: self.text(key),
-            text: self.text(text),
+            key: self.intern(key),
+            text: self.intern(text),
         });
         self.profile.sample.push(Sample {
             location_id: stack,
@@ -156,12 +156,12 @@ impl Builder {
     /// Adds a location: its function, followed by the functions that it was inlined into.
     pub fn add_location(&mut self, symbols: &[&Symbol]) -> u64 {
         let line = |symbol: &&Symbol| (self.add_function(symbol), symbol.lineno());
-        let place: Vec<(u64, u32)> = symbols.iter().map(line).collect();
-        if let Some(&id) = self.locations.get(&place) {
+        let lines: Vec<(u64, u32)> = symbols.iter().map(line).collect();
+        if let Some(&id) = self.locations.get(&lines) {
             return id;
         }
         let id = self.locations.len() as u64 + 1;
-        let line = place.iter().map(|&(function_id, line)| Line {
+        let line = lines.iter().map(|&(function_id, line)| Line {
             function_id,
             line: i64::from(line),
         });
@@ -169,7 +169,7 @@ impl Builder {
             id,
             line: line.collect(),
         });
-        self.locations.insert(place, id);
+        self.locations.insert(lines, id);
         id
     }
 
@@ -185,19 +185,20 @@ impl Builder {
 
     fn value_type(&mut self, (kind, unit): Unit) -> ValueType {
         ValueType {
-            kind: self.text(kind),
-            unit: self.text(unit),
+            kind: self.intern(kind),
+            unit: self.intern(unit),
         }
     }
 
-    fn text(&mut self, text: &str) -> i64 {
-        if let Some(&at) = self.texts.get(text) {
-            return at;
+    /// The index of a text in the string table. A new text is added.
+    fn intern(&mut self, text: &str) -> i64 {
+        if let Some(&index) = self.string_indexes.get(text) {
+            return index;
         }
-        let at = self.texts.len() as i64;
-        self.texts.insert(text.to_owned(), at);
+        let index = self.string_indexes.len() as i64;
+        self.string_indexes.insert(text.to_owned(), index);
         self.profile.string_table.push(text.to_owned());
-        at
+        index
     }
 
     fn add_function(&mut self, symbol: &Symbol) -> u64 {
@@ -208,9 +209,9 @@ impl Builder {
         let id = self.functions.len() as u64 + 1;
         let function = Function {
             id,
-            name: self.text(&name),
-            system_name: self.text(&symbol.sys_name()),
-            filename: self.text(&symbol.filename()),
+            name: self.intern(&name),
+            system_name: self.intern(&symbol.sys_name()),
+            filename: self.intern(&symbol.filename()),
         };
         self.profile.function.push(function);
         self.functions.insert(name, id);

@@ -5,7 +5,7 @@ use std::{collections::HashMap, ptr, time::SystemTime};
 use pprof::Symbol;
 
 use super::format::{Builder, Unit};
-use crate::allocator::{RATE, Sum, samples};
+use crate::allocator::{SAMPLE_INTERVAL_BYTES, Total, samples};
 
 /// Allocation functions. They are hidden, so that a profile shows their callers.
 const ALLOCATORS: &str = ".*__rust_(alloc|alloc_zeroed|realloc)|<?alloc::(alloc|raw_vec)::.*";
@@ -28,7 +28,7 @@ impl Kind {
         }
     }
 
-    fn shown_first(self) -> &'static str {
+    fn default_sample_type(self) -> &'static str {
         match self {
             Self::InUse => "inuse_space",
             Self::Allocated => "alloc_space",
@@ -52,37 +52,46 @@ fn encode_profile(kind: Kind) -> anyhow::Result<Vec<u8>> {
         ("inuse_space", "bytes"),
     ];
     let period = ("space", "bytes");
-    let mut builder = Builder::new(&TYPES, period, RATE as i64, SystemTime::now());
-    builder.set_default_type(kind.shown_first());
+    let mut builder = Builder::new(
+        &TYPES,
+        period,
+        SAMPLE_INTERVAL_BYTES as i64,
+        SystemTime::now(),
+    );
+    builder.set_default_type(kind.default_sample_type());
     builder.hide_functions(ALLOCATORS);
-    let mut known = HashMap::new();
-    for (stack, sums) in samples() {
-        let locations = stack.iter().map(|&address| {
-            *known.entry(address).or_insert_with(|| {
-                let symbols = resolve_symbols(address);
-                builder.add_location(&symbols.iter().collect::<Vec<_>>())
+
+    let mut location_ids = HashMap::new();
+    for (stack, totals) in samples() {
+        let locations = stack
+            .iter()
+            .map(|&address| {
+                *location_ids.entry(address).or_insert_with(|| {
+                    let symbols = resolve_symbols(address);
+                    builder.add_location(&symbols.iter().collect::<Vec<_>>())
+                })
             })
-        });
-        let locations = locations.collect();
-        let in_use = Sum {
-            count: sums.allocated.count - sums.freed.count,
-            bytes: sums.allocated.bytes - sums.freed.bytes,
+            .collect();
+        let in_use = Total {
+            count: totals.allocated.count - totals.freed.count,
+            bytes: totals.allocated.bytes - totals.freed.bytes,
         };
-        let values = [estimate_totals(sums.allocated), estimate_totals(in_use)].concat();
+        let values = [estimate_totals(totals.allocated), estimate_totals(in_use)].concat();
         builder.sample(locations, values, None);
     }
     builder.finish()
 }
 
 /// Estimates the count and the bytes of all blocks from their samples.
-fn estimate_totals(of: Sum) -> [i64; 2] {
-    if of.count == 0 {
+fn estimate_totals(sampled: Total) -> [i64; 2] {
+    if sampled.count == 0 {
         return [0, 0];
     }
-    let (count, bytes) = (of.count as f64, of.bytes as f64);
-    let missed = (-bytes / count / RATE as f64).exp();
-    let scale = 1.0 / (1.0 - missed);
-    [count, bytes].map(|of| (of * scale) as i64)
+    let count = sampled.count as f64;
+    let bytes = sampled.bytes as f64;
+    let miss_probability = (-bytes / count / SAMPLE_INTERVAL_BYTES as f64).exp();
+    let scale = 1.0 / (1.0 - miss_probability);
+    [count, bytes].map(|value| (value * scale) as i64)
 }
 
 /// The functions at an address, the innermost inlined one first.
@@ -107,8 +116,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sample_stands_for_what_was_not_sampled() {
-        let scaled = |count, bytes| estimate_totals(Sum { count, bytes });
+    fn estimate_scales_samples_by_their_size() {
+        let scaled = |count, bytes| estimate_totals(Total { count, bytes });
         assert_eq!(scaled(0, 0), [0, 0]);
         // One of 100 bytes stands for about the rate, one of 100 MB for itself.
         let [count, bytes] = scaled(1, 100);

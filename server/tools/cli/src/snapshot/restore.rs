@@ -16,24 +16,26 @@ use state::{BucketSink, CopyError};
 use tokio::{select, task::spawn_blocking};
 
 /// Creates the data directory of a member from `file`.
-pub(super) async fn restore(file: &Path, wanted: SnapshotRestore) -> Result<(), CommandError> {
+pub(super) async fn restore(file: &Path, settings: SnapshotRestore) -> Result<(), CommandError> {
     let SnapshotRestore {
         member,
         skip_hash_check,
         bump_revision: bump,
         mark_compacted,
-    } = wanted;
+    } = settings;
     if (bump > 0) != mark_compacted {
         let problem = "--mark-compacted required if --revision-bump > 0: give --bump-revision and \
                        --mark-compacted together or neither";
         return Err(CommandError::new(BAD_ARGUMENTS, problem));
     }
-    let founding = initial_members(&member).await?;
+
+    let initial_cluster = initial_members(&member).await?;
     let target = Target {
         data_dir: member.data_dir.clone(),
         wal_dir: member.wal_dir.clone(),
     };
     target.check()?;
+
     let path = file.to_owned();
     let stop = Arc::new(AtomicBool::new(false));
     let stopped = Arc::clone(&stop);
@@ -41,35 +43,40 @@ pub(super) async fn restore(file: &Path, wanted: SnapshotRestore) -> Result<(), 
         bump,
         mark_compacted,
     };
-    let name = founding.name.clone();
+    let name = initial_cluster.name.clone();
     let data_dir = target.data_dir.clone();
-    let mut made = spawn_blocking(move || -> anyhow::Result<_> {
-        let rows = Stoppable {
+    let mut restoring = spawn_blocking(move || -> anyhow::Result<_> {
+        let rows = InterruptibleSnapshot {
             snapshot: open(&path, skip_hash_check)?,
             stop: stopped,
         };
         Ok(snapshot::restore_rows(
-            &rows, &founding, &revisions, &target,
+            &rows,
+            &initial_cluster,
+            &revisions,
+            &target,
         )?)
     });
-    let made = select! {
-        made = &mut made => made??,
+
+    let restored = select! {
+        result = &mut restoring => result??,
         interrupt = wait_for_signal() => {
             interrupt?;
             // The restore thread removes its partial output.
             stop.store(true, Ordering::Relaxed);
-            return match made.await? {
+            return match restoring.await? {
                 Ok(_) => Ok(()),
                 Err(_) => Err(CommandError::new(SIGNALED, "interrupted; nothing was restored")),
             };
         }
     };
+
     println!(
         "Restored revision {} to {} for member {name:?} ({:x}) of the new cluster {:x}",
-        made.revision,
+        restored.revision,
         data_dir.display(),
-        made.member_id,
-        made.cluster_id
+        restored.member_id,
+        restored.cluster_id
     );
     Ok(())
 }
@@ -79,18 +86,20 @@ async fn initial_members(member: &Config) -> anyhow::Result<InitialCluster> {
     const ADVICE: &str =
         "give --name and --initial-advertise-peer-urls as --initial-cluster has them";
     let with_advice = |error: config::Error| anyhow!("{error}: {ADVICE}");
-    let own = member.listed().map_err(with_advice)?;
+    let listed_urls = member.listed().map_err(with_advice)?;
     if let Err(error) = member.check_bootstrap() {
         // As in etcd, URLs that resolve to the same address are equal.
-        let listed = discovery::resolve_urls(own.iter()).await;
+        let listed = discovery::resolve_urls(listed_urls.iter()).await;
         let advertised = discovery::resolve_urls(member.advertise_peer.iter()).await;
         ensure!(listed.is_some() && listed == advertised, with_advice(error));
     }
-    let members = member.initial_cluster.iter();
-    let members = members.map(|(name, urls)| InitialMember {
-        name: name.clone(),
-        peer_urls: urls.iter().cloned().collect(),
-    });
+    let members = member
+        .initial_cluster
+        .iter()
+        .map(|(name, urls)| InitialMember {
+            name: name.clone(),
+            peer_urls: urls.iter().cloned().collect(),
+        });
     Ok(InitialCluster {
         name: member.name.clone(),
         members: members.collect(),
@@ -116,12 +125,12 @@ fn open(path: &Path, skip_hash_check: bool) -> anyhow::Result<Snapshot> {
 }
 
 /// A snapshot whose rows end with an error after a signal, so that the restore cleans up.
-struct Stoppable {
+struct InterruptibleSnapshot {
     snapshot: Snapshot,
     stop: Arc<AtomicBool>,
 }
 
-impl Rows for Stoppable {
+impl Rows for InterruptibleSnapshot {
     fn copy_to<K: BucketSink>(&self, sink: &mut K) -> Result<(), CopyError<K::Error>> {
         let mut sink = InterruptibleSink {
             sink,

@@ -17,7 +17,7 @@ use process::command::{CommandError, INTERRUPTED, SIGNALED, wait_for_signal};
 use tokio::{select, time::timeout};
 
 /// Suffix of an incomplete file.
-const PART: &str = ".part";
+const PARTIAL_SUFFIX: &str = ".part";
 /// The file is private because it contains password hashes.
 const FILE_MODE: u32 = 0o600;
 
@@ -36,6 +36,7 @@ pub(super) async fn save(
             ),
         ));
     }
+
     let fetched = async {
         match limit {
             None => fetch(client, file).await,
@@ -53,6 +54,7 @@ pub(super) async fn save(
             return Err(CommandError::new(SIGNALED, "interrupted; nothing was saved"));
         }
     };
+
     println!("Snapshot saved at {}", file.display());
     if !version.is_empty() {
         println!("Server version {version}");
@@ -61,29 +63,28 @@ pub(super) async fn save(
 }
 
 /// A partial file. Dropping it before the rename deletes it.
-struct Part {
+struct PartialFile {
     path: PathBuf,
     file: File,
 }
 
-impl Part {
-    fn create(of: &Path) -> anyhow::Result<Self> {
-        let mut path: OsString = of.into();
-        path.push(PART);
+impl PartialFile {
+    fn create(target: &Path) -> anyhow::Result<Self> {
+        let mut path: OsString = target.into();
+        path.push(PARTIAL_SUFFIX);
         let path = PathBuf::from(path);
-        let mut options = File::options();
-        options
+        let file = File::options()
             .write(true)
             .create(true)
             .truncate(true)
-            .mode(FILE_MODE);
-        let file = options.open(&path);
-        let file = file.with_context(|| format!("could not open {}", path.display()))?;
+            .mode(FILE_MODE)
+            .open(&path)
+            .with_context(|| format!("could not open {}", path.display()))?;
         Ok(Self { path, file })
     }
 }
 
-impl Drop for Part {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         // Fails harmlessly after the rename.
         let _ = fs::remove_file(&self.path);
@@ -98,22 +99,26 @@ async fn fetch(client: &Client, path: &Path) -> anyhow::Result<String> {
         path.display()
     );
     let members = Members::new(client)?;
-    let mut part = Part::create(path)?;
-    let (_, mut parts) = members.snapshot().await?;
+    let mut partial = PartialFile::create(path)?;
+
+    let (_, mut chunks) = members.snapshot().await?;
     let mut version = None;
-    receive(&mut parts, |received| {
+    receive(&mut chunks, |chunk| {
         if version.is_none() {
-            version = Some(received.version.clone());
-            check_space(path, received.remaining_bytes)?;
+            version = Some(chunk.version.clone());
+            check_space(path, chunk.remaining_bytes)?;
         }
-        part.file
-            .write_all(&received.blob)
-            .with_context(|| format!("could not write {}", part.path.display()))
+        partial
+            .file
+            .write_all(&chunk.blob)
+            .with_context(|| format!("could not write {}", partial.path.display()))
     })
     .await?;
-    part.file
+
+    partial
+        .file
         .sync_all()
-        .and_then(|()| fs::rename(&part.path, path))
+        .and_then(|()| fs::rename(&partial.path, path))
         .and_then(|()| sync_folder(folder_of(path)))
         .with_context(|| format!("could not save {}", path.display()))?;
     Ok(version.unwrap_or_default())

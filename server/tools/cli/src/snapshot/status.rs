@@ -46,24 +46,28 @@ fn format_table(status: &Status) -> String {
         .zip(&row)
         .map(|(name, value)| name.len().max(value.len()))
         .collect();
-    let line = |left: &str, between: &str, right: &str| {
+    let border = |left: &str, between: &str, right: &str| {
         let lines: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
         format!("{left}{}{right}\n", lines.join(between))
     };
-    let names = HEADER.iter().zip(&widths);
-    let names: Vec<String> = names
+
+    let names: Vec<String> = HEADER
+        .iter()
+        .zip(&widths)
         .map(|(name, width)| format!("{name:^width$}"))
         .collect();
-    let values = row.iter().zip(&widths);
-    let values: Vec<String> = values
+    let values: Vec<String> = row
+        .iter()
+        .zip(&widths)
         .map(|(value, width)| format!("{value:>width$}"))
         .collect();
+
     [
-        line("┌", "┬", "┐"),
+        border("┌", "┬", "┐"),
         format!("│ {} │\n", names.join(" │ ")),
-        line("├", "┼", "┤"),
+        border("├", "┼", "┤"),
         format!("│ {} │\n", values.join(" │ ")),
-        line("└", "┴", "┘"),
+        border("└", "┴", "┘"),
     ]
     .concat()
 }
@@ -110,9 +114,10 @@ pub(super) fn format_size(bytes: u64) -> String {
 
 /// As Go prints a number without decimals.
 fn round_half_even(tenths: u128) -> u128 {
-    let (whole, rest) = (tenths / 10, tenths % 10);
-    let up = rest > 5 || (rest == 5 && whole % 2 == 1);
-    whole + u128::from(up)
+    let units = tenths / 10;
+    let remainder = tenths % 10;
+    let rounds_up = remainder > 5 || (remainder == 5 && units % 2 == 1);
+    units + u128::from(rounds_up)
 }
 
 #[cfg(test)]
@@ -120,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_those_of_etcds_tools() {
+    fn sizes_are_formatted_as_by_etcdutl() {
         let check = |bytes, expected: &str| assert_eq!(format_size(bytes), expected);
         check(0, "0 B");
         check(9, "9 B");
