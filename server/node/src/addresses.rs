@@ -10,27 +10,37 @@ use config::{Config, Url};
 use tracing::{info, warn};
 
 /// The default advertised URLs.
-const PEER: &str = "http://localhost:2380";
-const CLIENT: &str = "http://localhost:2379";
+const DEFAULT_PEER_URL: &str = "http://localhost:2380";
+const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
 /// The listen address that means all addresses of the machine.
-const ALL: &str = "0.0.0.0";
+const ALL_INTERFACES: &str = "0.0.0.0";
 /// Pairs of a local address and an unassigned remote one. The route between them is the default route.
 const DEFAULT_ROUTE_PROBES: [(&str, &str); 2] =
     [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")];
 
 /// Advertises the address of the default route instead of `localhost`, if the member listens on all addresses.
 pub(crate) fn advertise_default_host(config: &mut Config) {
-    let found = |listen: &[Url], advertised: &[String], default: &str| {
+    let port_to_advertise = |listen: &[Url], advertised: &[String], default: &str| {
         let url = listen.iter().min_by_key(|url| url.as_str())?;
         let port = url.port_or_known_default()?;
-        (advertised == [default] && url.host_str() == Some(ALL)).then_some(port)
+        (advertised == [default] && url.host_str() == Some(ALL_INTERFACES)).then_some(port)
     };
-    let client = found(&config.listen_client, &config.advertise_client, CLIENT);
+
+    let client = port_to_advertise(
+        &config.listen_client,
+        &config.advertise_client,
+        DEFAULT_CLIENT_URL,
+    );
     // Only if no other flag sets this member's peer URLs: they must match its entry in the initial cluster.
-    let alone = BTreeSet::from([PEER.to_owned()]);
-    let own = config.initial_cluster.get(&config.name);
-    let peer = found(&config.listen_peer, &config.advertise_peer, PEER)
-        .filter(|_| config.name != "default" && own == Some(&alone));
+    let default_peer_urls = BTreeSet::from([DEFAULT_PEER_URL.to_owned()]);
+    let listed_peer_urls = config.initial_cluster.get(&config.name);
+    let peer = port_to_advertise(
+        &config.listen_peer,
+        &config.advertise_peer,
+        DEFAULT_PEER_URL,
+    )
+    .filter(|_| config.name != "default" && listed_peer_urls == Some(&default_peer_urls));
+
     if client.is_none() && peer.is_none() {
         return;
     }
@@ -38,6 +48,7 @@ pub(crate) fn advertise_default_host(config: &mut Config) {
         Ok(host) => host,
         Err(error) => return info!(%error, "failed to detect default host"),
     };
+
     info!(%host, "detected default host for advertise");
     let url = |port| format!("http://{}", SocketAddr::new(host, port));
     if let Some(port) = client {
@@ -54,13 +65,13 @@ pub(crate) fn advertise_default_host(config: &mut Config) {
 
 /// The source address of the default route. No packet is sent.
 fn default_host() -> io::Result<IpAddr> {
-    let leave = |(from, to): (&str, &str)| {
+    let source_address = |(from, to): (&str, &str)| {
         let socket = UdpSocket::bind(from)?;
         socket.connect(to)?;
         Ok(socket.local_addr()?.ip())
     };
-    leave(DEFAULT_ROUTE_PROBES[0])
-        .or_else(|error| leave(DEFAULT_ROUTE_PROBES[1]).map_err(|_| error))
+    source_address(DEFAULT_ROUTE_PROBES[0])
+        .or_else(|error| source_address(DEFAULT_ROUTE_PROBES[1]).map_err(|_| error))
 }
 
 /// The source address for calls to peers, with the feature gate `SetMemberLocalAddr`: the first suitable advertised

@@ -57,7 +57,7 @@ const MIN_FLUSH_LOG_BYTES: usize = 4 << 20;
 const MIN_FLUSH_INTERVAL: Duration = Duration::from_millis(150);
 
 /// After this time without input, the engine's queue is drained.
-const IDLE: Duration = Duration::from_millis(250);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A message to the apply thread.
 pub(crate) enum ApplyInput {
@@ -80,15 +80,15 @@ pub(crate) struct Applier {
     /// Builds engines from snapshots.
     pub engines: Engines,
     /// Bytes of entries applied at which the engine is flushed.
-    pub flush_at: usize,
+    pub flush_at_bytes: usize,
     /// Runs the work that must not hold up this thread.
     pub runtime: Handle,
-    pub compactions: mpsc::UnboundedSender<Compaction>,
+    pub to_hasher: mpsc::UnboundedSender<Compaction>,
     /// Entry bytes since the last flush.
-    pub log_bytes: usize,
+    pub unflushed_bytes: usize,
     /// When the last flush was requested.
     pub flushed_at: Instant,
-    pub sweeps: Sender<Job>,
+    pub to_sweeper: Sender<Job>,
     /// The number of the last job for the sweeper.
     pub sweep_number: u64,
     /// When that job began, if it still runs.
@@ -101,18 +101,20 @@ pub(crate) struct Applier {
 
 /// Runs the apply thread until it is stopped, or a fatal error occurs.
 pub(crate) fn run(applier: &Mutex<Applier>, inputs: &Receiver<ApplyInput>) {
-    if let Err(error) = serve(applier, inputs) {
+    if let Err(error) = apply_inputs(applier, inputs) {
         let failure = StopReason::Fatal(Failure::from(&error));
         applier.lock().shared.stop_node(failure);
     }
 }
 
-fn serve(applier: &Mutex<Applier>, inputs: &Receiver<ApplyInput>) -> anyhow::Result<()> {
+fn apply_inputs(applier: &Mutex<Applier>, inputs: &Receiver<ApplyInput>) -> anyhow::Result<()> {
     // An input that ended the last batch.
     let mut next = None;
     applier.lock().begin_sweep();
     loop {
-        let input = next.take().map_or_else(|| inputs.recv_timeout(IDLE), Ok);
+        let input = next
+            .take()
+            .map_or_else(|| inputs.recv_timeout(IDLE_TIMEOUT), Ok);
         let mut applier = applier.lock();
         if std::mem::replace(&mut applier.is_failed, true) {
             return Ok(());
@@ -183,23 +185,29 @@ impl Applier {
         is_backlog: bool,
     ) -> Result<&'a [Entry], state::Fatal> {
         let shared = Arc::clone(&self.shared);
-        let awaited = |id| shared.is_awaited(id);
+        let is_awaited = |id| shared.is_awaited(id);
         let began = Instant::now();
         let version = self.machine.published().cluster_version;
-        let written = self.machine.engine().write_time();
-        let outcome = self.machine.apply(entries, shared.now(), &awaited)?;
+        let write_time = self.machine.engine().write_time();
+        let outcome = self.machine.apply(entries, shared.now(), &is_awaited)?;
+
         let rest = outcome.rest_of(entries);
         let entries = &entries[..entries.len() - rest.len()];
-        let (took, slow) = (began.elapsed(), shared.settings.slow.apply);
-        shared.counters.record_commit(self.written_since(written));
+        let took = began.elapsed();
+        let slow_threshold = shared.settings.slow.apply;
         shared
             .counters
-            .record_batch(&outcome.counts, took, took > slow);
-        if took > slow {
-            log_slow_apply(entries, took, slow);
+            .record_commit(self.write_time_since(write_time));
+        shared
+            .counters
+            .record_batch(&outcome.counts, took, took > slow_threshold);
+        if took > slow_threshold {
+            log_slow_apply(entries, took, slow_threshold);
         }
-        self.log_bytes += data_bytes(entries);
+
+        self.unflushed_bytes += data_bytes(entries);
         self.is_drained = false;
+
         if !outcome.conf_changes.is_empty() {
             // Once a removal is acknowledged, the caller may destroy the removed member. So the commit must survive a
             // power cut. Raft writes its commit index without a sync, and a member that restarted without it would wait
@@ -212,17 +220,17 @@ impl Applier {
             info!("cluster version downgrade detected, flushing the state");
             self.flush_all(true)?;
         }
+
         failpoint::BEFORE_WRITEBACK_BUF.hit();
         self.publish(outcome, is_backlog)?;
         failpoint::AFTER_WRITEBACK_BUF.hit();
-        self.flush()?;
+        self.flush_if_due()?;
         Ok(rest)
     }
 
     /// The engine's write time since the reading `before`. Only this thread writes to it.
-    fn written_since(&self, before: Duration) -> Duration {
-        let now = self.machine.engine().write_time();
-        now.saturating_sub(before)
+    fn write_time_since(&self, before: Duration) -> Duration {
+        self.machine.engine().write_time().saturating_sub(before)
     }
 
     /// Publishes the outcome of a batch, which may be part of a backlog that raft holds back.
@@ -241,15 +249,17 @@ impl Applier {
         shared
             .watches
             .publish(&outcome.changes, &outcome.published.view)?;
+
         if outcome.term_began {
             // Check under the lessor's lock. If leadership is lost now, the raft thread takes the lock afterwards and
             // demotes.
-            let mut lessor = super::lock_lessor(shared);
+            let mut lessor = shared.lock_lessor();
             if shared.is_leader() && applied.term == shared.raft.term.load(Ordering::Acquire) {
                 // All entries of earlier terms are applied. From now on leases expire by this member's clock.
-                lessor.promote(shared.now(), shared.settings.election);
+                lessor.promote(shared.now(), shared.settings.election_timeout);
             }
         }
+
         shared.send_replies(outcome.replies);
         shared.set_applied(applied.index);
         for change in &outcome.conf_changes {
@@ -257,10 +267,15 @@ impl Applier {
                 peers::apply_member_change(shared, member);
             }
         }
+
         // Raft waits for a report only to change the membership, or to hand out more of a backlog.
         let is_urgent = !outcome.conf_changes.is_empty() || outcome.term_began || is_backlog;
-        let changes = outcome.conf_changes.into_iter().filter_map(|of| of.change);
+        let changes = outcome
+            .conf_changes
+            .into_iter()
+            .filter_map(|applied| applied.change);
         self.report_applied(applied.index, changes.collect(), is_urgent);
+
         if !outcome.beyond_quota.is_empty() {
             warn!("the store is beyond its quota; raising the NOSPACE alarm");
             let raise = tasks::raise_no_space(Arc::clone(shared), outcome.beyond_quota);
@@ -269,7 +284,7 @@ impl Applier {
         if let Some(hash) = outcome.compaction_hash {
             // It reads the whole store once, which would evict what clients read from the block cache.
             let hash = hash.map_snapshot(Snapshot::without_cache_fill);
-            let _ = self.compactions.send(Compaction::Scheduled(hash));
+            let _ = self.to_hasher.send(Compaction::Scheduled(hash));
         }
         if outcome.removed_self {
             self.runtime.spawn(tasks::stop_removed(Arc::clone(shared)));
@@ -299,7 +314,7 @@ impl Applier {
                 .snapshot()
                 .without_cache_fill();
             // Fails only after the sweeper has stopped the node.
-            let _ = self.sweeps.send(Job {
+            let _ = self.to_sweeper.send(Job {
                 sweep,
                 rows,
                 number: self.sweep_number,
@@ -311,34 +326,38 @@ impl Applier {
         let Some(since) = self.sweep_began.filter(|_| self.sweep_number == swept.job) else {
             return Ok(());
         };
+
         let began = Instant::now();
-        let written = self.machine.engine().write_time();
+        let write_time = self.machine.engine().write_time();
         let progress = self.machine.apply_sweep(swept.step)?;
-        let written = self.written_since(written);
-        if !written.is_zero() {
-            self.shared.counters.record_commit(written);
+        let write_time = self.write_time_since(write_time);
+        if !write_time.is_zero() {
+            self.shared.counters.record_commit(write_time);
         }
-        let finished = matches!(progress, CompactionProgress::Finished(_));
-        if finished {
+
+        let is_finished = matches!(progress, CompactionProgress::Finished(_));
+        if is_finished {
             // A defragmentation may follow at once. It cannot drop rows that the published state still holds.
             self.drain()?;
         } else {
             self.is_drained = false;
             self.shared.publish(self.machine.published());
         }
-        let total = finished.then(|| since.elapsed());
+
+        let total = is_finished.then(|| since.elapsed());
         let counters = &self.shared.counters;
         counters.record_compaction_step(began.elapsed(), total);
         let rows = self.machine.compacted_rows();
         counters.compacted_rows.store(rows, Ordering::Relaxed);
         let _ = swept.done.send(());
+
         if let CompactionProgress::Finished(revision) = progress {
             self.sweep_began = None;
             info!(
                 "compact-revision" = revision,
                 "finished scheduled compaction"
             );
-            let _ = self.compactions.send(Compaction::Swept(revision));
+            let _ = self.to_hasher.send(Compaction::Swept(revision));
         }
         Ok(())
     }
@@ -352,10 +371,10 @@ impl Applier {
         Ok(())
     }
 
-    fn flush(&mut self) -> Result<(), state::Fatal> {
-        if self.log_bytes >= self.flush_at || self.is_large_for_store() {
+    fn flush_if_due(&mut self) -> Result<(), state::Fatal> {
+        if self.unflushed_bytes >= self.flush_at_bytes || self.is_large_for_store() {
             self.flushed_at = Instant::now();
-            self.log_bytes = 0;
+            self.unflushed_bytes = 0;
             self.flush_all(false)?;
         }
         Ok(())
@@ -365,8 +384,8 @@ impl Applier {
     /// them with its files is cheap.
     fn is_large_for_store(&self) -> bool {
         let store_bytes = || self.machine.published().view.size_in_use() as usize;
-        self.log_bytes >= MIN_FLUSH_LOG_BYTES
-            && self.log_bytes >= store_bytes() / STORE_PER_FLUSH
+        self.unflushed_bytes >= MIN_FLUSH_LOG_BYTES
+            && self.unflushed_bytes >= store_bytes() / STORE_PER_FLUSH
             && self.flushed_at.elapsed() >= MIN_FLUSH_INTERVAL
     }
 
@@ -388,11 +407,13 @@ impl Applier {
         if index <= before.applied.index {
             return Ok(());
         }
+
         let shared = Arc::clone(&self.shared);
         let began = Instant::now();
         info!(index, "applying snapshot");
         let installing = &shared.counters.snapshots.installing;
         installing.store(1, Ordering::Relaxed);
+
         let file = shared.snapshots.received_path(index);
         failpoint::APPLY_BEFORE_OPEN_SNAPSHOT.hit();
         let engine = Source::open(&file).and_then(|source| {
@@ -402,12 +423,14 @@ impl Applier {
         failpoint::APPLY_AFTER_OPEN_SNAPSHOT.hit();
         let engine = engine.context("the store failed")?;
         let engine = Arc::new(engine);
+
         let replaced = self.machine.replace(Arc::clone(&engine), shared.now())?;
         let published = replaced.published;
         let revision = published.view.revision();
         installing.store(0, Ordering::Relaxed);
         info!(index, revision, took = ?began.elapsed(), "applied snapshot");
-        self.log_bytes = 0;
+
+        self.unflushed_bytes = 0;
         self.sweep_began = None;
         shared.engine.store(engine);
         shared.publish(Arc::clone(&published));
@@ -416,17 +439,20 @@ impl Applier {
             limiter.stored().reset();
         }
         shared.set_applied(index);
+
         for change in &replaced.members {
             peers::apply_member_change(&shared, change);
         }
         self.report_applied(index, Vec::new(), true);
-        let finished = published.view.compact_revision();
+
+        let compact_revision = published.view.compact_revision();
         if !self.machine.compaction_pending() {
-            let _ = self.compactions.send(Compaction::Swept(finished));
+            let _ = self.to_hasher.send(Compaction::Swept(compact_revision));
         }
         if replaced.removed_self {
             self.runtime.spawn(tasks::stop_removed(Arc::clone(&shared)));
         }
+
         if let Err(error) = shared.snapshots.delete_received(index) {
             warn!(%error, "could not remove snapshots that were installed");
         }

@@ -83,7 +83,7 @@ impl Access {
     ///
     /// # Errors
     /// The JWT keys or the OIDC file are unusable.
-    pub fn of(config: &Config, tokens: Arc<Mutex<Tokens>>) -> anyhow::Result<Self> {
+    pub fn from_config(config: &Config, tokens: Arc<Mutex<Tokens>>) -> anyhow::Result<Self> {
         let mut access = Self::new(config.bcrypt_cost, tokens);
         access.tokens().set_ttl(config.auth_token_ttl);
         if let AuthToken::Jwt(options) = &config.auth_token {
@@ -120,8 +120,8 @@ impl Access {
     fn log_invalid(&self, token: &str) {
         let fingerprint = fingerprint(token);
         let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_same = |(last, at): &(String, Instant)| {
-            *last == fingerprint && at.elapsed() < INVALID_TOKEN_LOG_INTERVAL
+        let is_same = |(last, logged_at): &(String, Instant)| {
+            *last == fingerprint && logged_at.elapsed() < INVALID_TOKEN_LOG_INTERVAL
         };
         if !logged.as_ref().is_some_and(is_same) {
             warn!("token-fingerprint" = fingerprint, "invalid auth token");
@@ -154,8 +154,9 @@ impl Access {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
         let _permit = self.hashes.acquire().await.map_err(|_| Error::Stopped)?;
-        let done = tokio::task::spawn_blocking(work).await;
-        done.map_err(|_| Error::Stopped)
+        tokio::task::spawn_blocking(work)
+            .await
+            .map_err(|_| Error::Stopped)
     }
 
     /// Hashes a password, in the encoding that log entries use.
@@ -175,14 +176,14 @@ impl Access {
 /// Hashes a password on this thread, in the encoding that log entries use.
 pub(super) fn hash_for_log(password: &str, cost: u32) -> Result<String, String> {
     let cost = Some(cost).filter(|cost| BCRYPT_COSTS.contains(cost));
-    let hash = bcrypt::hash_with_result(password, cost.unwrap_or(DEFAULT_BCRYPT_COST));
-    let hash = hash.map_err(|error| error.to_string())?;
+    let hash = bcrypt::hash_with_result(password, cost.unwrap_or(DEFAULT_BCRYPT_COST))
+        .map_err(|error| error.to_string())?;
     // Use the version prefix that Go writes. The hash is the same.
     Ok(STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA)))
 }
 
 /// The published auth store.
-fn auth_of(shared: &Shared) -> Arc<Auth> {
+fn auth_store(shared: &Shared) -> Arc<Auth> {
     Arc::clone(&shared.published.load().auth)
 }
 
@@ -208,25 +209,30 @@ impl NodeBackend {
         if !self.is_auth_enabled() {
             return Ok(None);
         }
-        Ok(self.prove(caller).await?.0)
+        Ok(self.identify_with_proof(caller).await?.0)
     }
 
     /// Like [`Self::identify`], and also returns how the user was proved.
-    async fn prove(&self, caller: &Caller) -> Result<(Option<AuthInfo>, Proof), Error> {
+    async fn identify_with_proof(
+        &self,
+        caller: &Caller,
+    ) -> Result<(Option<AuthInfo>, Proof), Error> {
         if !self.is_auth_enabled() {
             return Ok((None, Proof::Plain));
         }
+
         let shared = self.shared();
-        let named = |username: &str| AuthInfo {
+        let user_named = |username: &str| AuthInfo {
             username: username.to_owned(),
-            revision: auth_of(shared).revision(),
+            revision: auth_store(shared).revision(),
         };
         if caller.is_server() {
-            return Ok((Some(named(ROOT)), Proof::Plain));
+            return Ok((Some(user_named(ROOT)), Proof::Plain));
         }
         let Some(token) = caller.token() else {
-            return Ok((caller.common_name().map(named), Proof::Plain));
+            return Ok((caller.common_name().map(user_named), Proof::Plain));
         };
+
         let signer = shared.access.signer();
         if let Some(verifier) = shared.access.oidc_for(token) {
             // Boxed, so that the futures of all other calls do not grow.
@@ -240,6 +246,7 @@ impl NodeBackend {
                 }
             }
         }
+
         let user = self.user_of(token).await;
         if user == Err(Error::InvalidAuthToken) {
             shared.access.log_invalid(token);
@@ -256,8 +263,10 @@ impl NodeBackend {
         let index = token_index(token).ok_or(Error::InvalidAuthToken)?;
         // This member may lag behind the one that issued the token.
         let limit = shared.settings.request_timeout();
-        let known = timeout(limit, wait_for_entry(shared, index)).await;
-        known.map_err(|_| Error::InvalidAuthToken)?;
+        timeout(limit, wait_for_entry(shared, index))
+            .await
+            .map_err(|_| Error::InvalidAuthToken)?;
+
         let may_lack_entry = shared.applied.load(Ordering::Acquire) == index;
         let find = || shared.access.tokens().user_of(token, shared.now());
         let mut user = find();
@@ -268,7 +277,7 @@ impl NodeBackend {
         }
         Ok(AuthInfo {
             username: user.ok_or(Error::InvalidAuthToken)?,
-            revision: auth_of(shared).revision(),
+            revision: auth_store(shared).revision(),
         })
     }
 
@@ -284,14 +293,14 @@ impl NodeBackend {
         if !self.is_auth_enabled() {
             return Ok(self.shared().published.load_full());
         }
-        let (by, proof) = self.prove(caller).await?;
+        let (user, proof) = self.identify_with_proof(caller).await?;
         let published = self.shared().published.load_full();
-        let mut by = by.unwrap_or_default();
-        if by != AuthInfo::default() && proof != Proof::OwnJwt {
+        let mut user = user.unwrap_or_default();
+        if user != AuthInfo::default() && proof != Proof::OwnJwt {
             // An authenticated user stays the same user at a later auth revision.
-            by.revision = published.auth.revision();
+            user.revision = published.auth.revision();
         }
-        check(&published, &by)?;
+        check(&published, &user)?;
         Ok(published)
     }
 
@@ -307,14 +316,14 @@ impl NodeBackend {
             return Ok(ReadPermit(None));
         }
         self.require_user(caller).await?;
-        let check = |published: &Published<Snapshot>, by: &AuthInfo| {
+        let check = |published: &Published<Snapshot>, user: &AuthInfo| {
             let auth = &published.auth;
-            if auth.check_admin(by).is_ok() {
+            if auth.check_admin(user).is_ok() {
                 return Ok(());
             }
             for lease in leases {
                 let keys = self.map_store_error(published.view.lease_keys(*lease))?;
-                keys.iter().try_for_each(|key| check_key(auth, by, key))?;
+                keys.iter().try_for_each(|key| check_key(auth, user, key))?;
             }
             Ok(())
         };
@@ -330,13 +339,13 @@ impl NodeBackend {
     ) -> impl Future<Output = Result<Reply, Error>> + Send {
         let request = Box::new(request);
         async move {
-            self.admit_more(&request).map_err(trace_failure)?;
-            let (by, proof) = self.prove(caller).await?;
-            let by = by.unwrap_or_default();
+            self.check_apply_backlog(&request).map_err(trace_failure)?;
+            let (user, proof) = self.identify_with_proof(caller).await?;
+            let user = user.unwrap_or_default();
             if proof == Proof::Oidc {
-                return Box::pin(self.propose_at_current_revision(caller, by, request)).await;
+                return Box::pin(self.propose_at_current_revision(caller, user, request)).await;
             }
-            self.propose_by(by, request).await
+            self.propose_by(user, request).await
         }
     }
 
@@ -345,21 +354,24 @@ impl NodeBackend {
     async fn propose_at_current_revision(
         &self,
         caller: &Caller,
-        mut by: AuthInfo,
+        mut user: AuthInfo,
         request: Box<InternalRaftRequest>,
     ) -> Result<Reply, Error> {
         for _ in 1..MAX_OIDC_PROPOSALS {
-            match self.propose_by(by, request.clone()).await {
+            match self.propose_by(user, request.clone()).await {
                 Err(Error::AuthOldRevision) => {}
                 outcome => return outcome,
             }
-            by = self.identify(caller).await?.unwrap_or_default();
+            user = self.identify(caller).await?.unwrap_or_default();
         }
-        self.propose_by(by, request).await
+        self.propose_by(user, request).await
     }
 
     /// Only the hash of a password goes into the log.
-    async fn hash_new(&self, mut r: AuthUserAddRequest) -> Result<AuthUserAddRequest, Error> {
+    async fn hash_new_password(
+        &self,
+        mut r: AuthUserAddRequest,
+    ) -> Result<AuthUserAddRequest, Error> {
         if !r.options.is_some_and(|options| options.no_password) {
             let password = std::mem::take(&mut r.password);
             r.hashed_password = self.shared().access.hash_password(password).await?;
@@ -367,7 +379,7 @@ impl NodeBackend {
         Ok(r)
     }
 
-    async fn hash_changed(
+    async fn hash_changed_password(
         &self,
         mut r: AuthUserChangePasswordRequest,
     ) -> Result<AuthUserChangePasswordRequest, Error> {
@@ -388,8 +400,9 @@ impl NodeBackend {
         {
             return Box::pin(self.authenticate_by_token(verifier, r)).await;
         }
+
         loop {
-            let checked = self.check_password(&r).await?;
+            let checked_revision = self.check_password(&r).await?;
             let request = InternalRaftRequest {
                 authenticate: Some(InternalAuthenticateRequest {
                     name: r.name.clone(),
@@ -402,7 +415,7 @@ impl NodeBackend {
                 ..InternalRaftRequest::default()
             };
             let reply = auth_reply(self.propose(request).await?)?;
-            if checked == auth_of(self.shared()).revision() {
+            if checked_revision == auth_store(self.shared()).revision() {
                 return self.add_jwt(&r.name, reply);
             }
             // The password may have been changed between the check and the entry.
@@ -425,30 +438,36 @@ impl NodeBackend {
     /// Checks a password. Returns the auth revision at which it was correct.
     async fn check_password(&self, r: &AuthenticateRequest) -> Result<u64, Error> {
         let access = &self.shared().access;
-        let auth = auth_of(self.shared());
-        let found = auth.password_of(&r.name);
-        if let Err(error) = &found
+        let auth = auth_store(self.shared());
+        let stored = auth.password_of(&r.name);
+        if let Err(error) = &stored
             && !matches!(error, Error::AuthFailed | Error::NoPasswordUser)
         {
             return Err(*error);
         }
-        let own = found.as_ref().map(|(hash, _)| hash.clone());
-        let own = own.ok().filter(|hash| !hash.is_empty());
-        let has_password = own.is_some();
+
+        let own_hash = stored
+            .as_ref()
+            .map(|(hash, _)| hash.clone())
+            .ok()
+            .filter(|hash| !hash.is_empty());
+        let has_password = own_hash.is_some();
         // Check against a decoy if the user has no password. Otherwise the timing would reveal which users exist.
-        let hash = own.or_else(|| auth.decoy_of(&r.name));
+        let hash = own_hash.or_else(|| auth.decoy_of(&r.name));
+
         let (password, cost) = (r.password.clone(), access.bcrypt_cost);
         let checked = access.hash(move || match hash {
-            Some(hash) => is_password(&hash, &password),
+            Some(hash) => matches_hash(&hash, &password),
             None => {
                 // No user has a password. Hashing one takes as long as checking it.
                 drop(bcrypt::hash(password, cost));
                 false
             }
         });
-        let is_right = checked.await? && has_password;
-        let checked = found.and_then(|(_, revision)| {
-            if is_right {
+
+        let is_correct = checked.await? && has_password;
+        let checked = stored.and_then(|(_, revision)| {
+            if is_correct {
                 Ok(revision)
             } else {
                 Err(Error::AuthFailed)
@@ -471,8 +490,8 @@ impl Permissions for NodeBackend {
         if !self.is_auth_enabled() {
             return Ok(ReadPermit(None));
         }
-        let check = |published: &Published<Snapshot>, by: &AuthInfo| {
-            published.auth.check_read(by, key, range_end)
+        let check = |published: &Published<Snapshot>, user: &AuthInfo| {
+            published.auth.check_read(user, key, range_end)
         };
         let published = self.check_permission(caller, check).await?;
         Ok(ReadPermit(Some(published.auth.revision())))
@@ -484,20 +503,20 @@ impl Permissions for NodeBackend {
         key: &[u8],
         range_end: &[u8],
     ) -> Result<WatchPermit, Error> {
-        let mut watching = WatchPermit::default();
-        let check = |published: &Published<Snapshot>, by: &AuthInfo| {
+        let mut permit = WatchPermit::default();
+        let check = |published: &Published<Snapshot>, user: &AuthInfo| {
             let auth = &published.auth;
-            auth.check_read(by, key, range_end)?;
-            watching.0 = auth.is_enabled().then(|| by.username.as_str().into());
+            auth.check_read(user, key, range_end)?;
+            permit.0 = auth.is_enabled().then(|| user.username.as_str().into());
             Ok(())
         };
         self.check_permission(caller, check).await?;
-        Ok(watching)
+        Ok(permit)
     }
 
     fn recheck_permit(&self, permit: ReadPermit) -> Result<(), Error> {
         match permit.0 {
-            Some(revision) if revision != auth_of(self.shared()).revision() => {
+            Some(revision) if revision != auth_store(self.shared()).revision() => {
                 Err(Error::AuthOldRevision)
             }
             _ => Ok(()),
@@ -508,12 +527,13 @@ impl Permissions for NodeBackend {
         if !self.is_auth_enabled() {
             return Ok(());
         }
-        let by = self.identify(caller).await?;
-        by.map(|_| ()).ok_or(Error::UserEmpty)
+        let user = self.identify(caller).await?;
+        user.map(|_| ()).ok_or(Error::UserEmpty)
     }
 
     async fn require_root(&self, caller: &Caller) -> Result<(), Error> {
-        let check = |published: &Published<Snapshot>, by: &AuthInfo| published.auth.check_admin(by);
+        let check =
+            |published: &Published<Snapshot>, user: &AuthInfo| published.auth.check_admin(user);
         self.check_permission(caller, check).await.map(|_| ())
     }
 
@@ -521,9 +541,11 @@ impl Permissions for NodeBackend {
         let mut r = InternalRaftRequest::default();
         match request {
             AuthRequest::Authenticate(request) => return self.authenticate(request).await,
-            AuthRequest::UserAdd(request) => r.auth_user_add = Some(self.hash_new(request).await?),
+            AuthRequest::UserAdd(request) => {
+                r.auth_user_add = Some(self.hash_new_password(request).await?)
+            }
             AuthRequest::UserChangePassword(request) => {
-                r.auth_user_change_password = Some(self.hash_changed(request).await?);
+                r.auth_user_change_password = Some(self.hash_changed_password(request).await?);
             }
             AuthRequest::Enable => r.auth_enable = Some(Default::default()),
             AuthRequest::Disable => r.auth_disable = Some(Default::default()),
@@ -549,16 +571,18 @@ impl Permissions for NodeBackend {
 }
 
 /// Whether a password matches a hash. A damaged or empty hash matches none.
-fn is_password(hash: &Bytes, password: &str) -> bool {
+fn matches_hash(hash: &Bytes, password: &str) -> bool {
     let hash = std::str::from_utf8(hash).unwrap_or_default();
     bcrypt::verify(password, hash).unwrap_or(false)
 }
 
 /// Identifies a token in the log, the same way as etcd.
 fn fingerprint(token: &str) -> String {
-    let hash = Sha256::digest(token);
-    let bytes = hash.iter().take(FINGERPRINT_BYTES);
-    bytes.map(|byte| format!("{byte:02x}")).collect()
+    Sha256::digest(token)
+        .iter()
+        .take(FINGERPRINT_BYTES)
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
 }
 
 fn token_letters() -> String {
@@ -583,9 +607,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn passwords_hashed_by_go_are_recognised() {
-        let check = |hash: &'static str, password: &str, right: bool| {
-            assert_eq!(is_password(&hash.into(), password), right, "{hash}");
+    fn hashes_from_go_are_verified() {
+        let check = |hash: &'static str, password: &str, matches: bool| {
+            assert_eq!(matches_hash(&hash.into(), password), matches, "{hash}");
         };
         // Hashes from golang.org/x/crypto/bcrypt, which etcd uses.
         let secret = "$2a$04$.Pcf/Xfr0FnVCotX7IdJxuo3ImZhhu5WY0g8wxtd/YH3SsgJ2J71.";
@@ -605,25 +629,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn passwords_are_hashed_as_go_reads_them() {
+    async fn password_hash_has_go_format() {
         let access = Access::new(4, Arc::default());
         let hashed = access.hash_password("secret".to_owned()).await.unwrap();
         let hash = Bytes::from(STANDARD.decode(hashed).unwrap());
         assert!(hash.starts_with(b"$2a$04$"));
-        assert!(is_password(&hash, "secret") && !is_password(&hash, "secre"));
+        assert!(matches_hash(&hash, "secret") && !matches_hash(&hash, "secre"));
         let long = access.hash_password("x".repeat(73)).await;
         assert_eq!(long, Err(Error::PasswordTooLong));
         assert_eq!(Access::new(3, Arc::default()).bcrypt_cost, 10);
     }
 
     #[test]
-    fn logs_name_a_token_as_etcd_does() {
+    fn token_fingerprint_matches_etcd() {
         // The beginning of its SHA-256.
         assert_eq!(fingerprint("abc"), "ba7816bf8f01");
     }
 
     #[test]
-    fn tokens_are_letters_unlike_each_other() {
+    fn simple_tokens_are_random_letters() {
         let (a, b) = (token_letters(), token_letters());
         assert!(a.len() == TOKEN_LETTERS && a.bytes().all(|c| c.is_ascii_alphabetic()));
         assert_ne!(a, b);

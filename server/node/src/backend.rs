@@ -3,8 +3,8 @@
 
 mod keys;
 mod leases;
-mod members;
 mod maintenance;
+mod members;
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -79,26 +79,30 @@ impl NodeBackend {
     /// future.
     pub async fn propose_by(
         &self,
-        by: AuthInfo,
+        user: AuthInfo,
         mut request: Box<InternalRaftRequest>,
     ) -> Result<Reply, Error> {
         let shared = &self.shared;
-        let id = self.set_header(by, &mut request).map_err(trace_failure)?;
+        let id = self.set_header(user, &mut request).map_err(trace_failure)?;
         validate::check_request(&request)?;
-        let asked = state::request_type(&request);
+        let request_type = state::request_type(&request);
         let length = request.encoded_len();
         if length > shared.settings.max_request_bytes {
             return Err(trace_failure(Error::RequestTooLarge));
         }
-        let answered = self.answer_bytes(&request);
+
+        let response_bytes = self.estimate_response_bytes(&request);
         let _counted = shared.budget.hold_request(length);
         let began = shared.now();
         let deadline = shared.instant_of(began + shared.settings.request_timeout());
+
         let mut ticket = None;
         let outcome = timeout_at(deadline.into(), async {
-            let waiting = shared.wait_for(id).count_failure_on_drop();
+            let waiter = shared.wait_for(id).count_failure_on_drop();
             // The expected size of the response counts too, so requests with large responses wait for each other.
-            let reservation = shared.budget.reserve_write(length.saturating_add(answered));
+            let reservation = shared
+                .budget
+                .reserve_write(length.saturating_add(response_bytes));
             let ticket = ticket.insert(Ticket::new(reservation.await));
             let mut data = Vec::with_capacity(length);
             request.encode_raw(&mut data);
@@ -110,25 +114,28 @@ impl NodeBackend {
                 ticket: Arc::clone(ticket),
             });
             shared.inbox.announce(&shared.to_raft).await?;
-            let reply = waiting.wait_for_reply().await;
+            let reply = waiter.wait_for_reply().await;
             spans::event("Receive raft result");
             reply
         });
+
         let outcome = outcome.await;
         let took = shared.now().saturating_sub(began);
-        let through = !matches!(outcome, Err(_) | Ok(Err(Error::Stopped)));
-        shared.counters.record_request(asked, took, through);
+        let was_executed = !matches!(outcome, Err(_) | Ok(Err(Error::Stopped)));
+        shared
+            .counters
+            .record_request(request_type, took, was_executed);
         match outcome {
             Ok(outcome) => outcome,
             Err(_) if ticket.is_some_and(|ticket| ticket.is_taken()) => {
-                Err(trace_failure(shared.timeout_since(began)))
+                Err(trace_failure(shared.timeout_error(began)))
             }
             Err(_) => Err(trace_failure(Error::NotProposed)),
         }
     }
 
     /// Refuses a request while too many entries are unapplied. As in etcd, this comes before authentication.
-    pub(super) fn admit_more(&self, request: &InternalRaftRequest) -> Result<(), Error> {
+    pub(super) fn check_apply_backlog(&self, request: &InternalRaftRequest) -> Result<(), Error> {
         let shared = &self.shared;
         let committed = shared.raft.committed.load(Ordering::Acquire);
         let applied = shared.applied.load(Ordering::Acquire);
@@ -147,25 +154,25 @@ impl NodeBackend {
     /// Sets the ID and the user of a request, unless too many entries are unapplied.
     pub fn set_header(
         &self,
-        by: AuthInfo,
+        user: AuthInfo,
         request: &mut InternalRaftRequest,
     ) -> Result<u64, Error> {
-        self.admit_more(request)?;
+        self.check_apply_backlog(request)?;
         let id = self.shared.next_id();
         request.header = Some(RequestHeader {
             id,
-            username: by.username,
-            auth_revision: by.revision,
+            username: user.username,
+            auth_revision: user.revision,
         });
         Ok(id)
     }
 
     /// Refuses a request that would exceed the quota, and raises the NOSPACE alarm, as in etcd.
-    async fn admit_size(&self, cost: i64) -> Result<(), Error> {
+    async fn check_quota(&self, cost: i64) -> Result<(), Error> {
         let Some(quota) = state::cost::quota(self.shared.settings.quota_bytes) else {
             return Ok(());
         };
-        let raised = {
+        let is_raised = {
             let published = self.shared.published.load();
             if cost == 0 || published.view.size().saturating_add(cost) < quota {
                 return Ok(());
@@ -173,7 +180,7 @@ impl NodeBackend {
             let own = self.shared.settings.member_id;
             published.alarms.is_raised_by(own, AlarmType::Nospace)
         };
-        if !raised {
+        if !is_raised {
             warn!("a request would go beyond the quota; raising the NOSPACE alarm");
             // Boxed: few calls get here, but the future would enlarge all of them.
             Box::pin(tasks::raise_no_space(Arc::clone(&self.shared), Vec::new())).await;
@@ -202,22 +209,22 @@ impl NodeBackend {
     }
 
     /// Runs a request that only the leader can answer. Retries while there is no leader, up to the request timeout.
-    async fn ask_leader<T, F>(&self, ask: impl Fn() -> F) -> Result<T, Error>
+    async fn retry_until_leader<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
         let limit = self.shared.settings.request_timeout();
-        let asked = timeout(limit, async {
+        timeout(limit, async {
             loop {
-                let answer = ask().await;
-                if !is_leaderless(&answer) {
-                    return answer;
+                let result = attempt().await;
+                if !is_leaderless(&result) {
+                    return result;
                 }
                 sleep(POLL_INTERVAL).await;
             }
-        });
-        let asked = asked.await;
-        asked.map_err(|_| match self.shared.leader() {
+        })
+        .await
+        .map_err(|_| match self.shared.leader() {
             0 => Error::NoLeader,
             _ => Error::Timeout,
         })?
@@ -231,9 +238,9 @@ pub(super) fn trace_failure(error: Error) -> Error {
 }
 
 /// Whether another attempt may find the leader.
-fn is_leaderless<T>(answer: &Result<T, Error>) -> bool {
+fn is_leaderless<T>(result: &Result<T, Error>) -> bool {
     matches!(
-        answer,
+        result,
         Err(Error::NotLeader | Error::NoLeader | Error::Unhealthy)
     )
 }
@@ -265,7 +272,7 @@ impl Backend for NodeBackend {
             max_request_bytes: settings.max_request_bytes,
             max_txn_ops: settings.max_txn_ops,
             max_concurrent_streams: settings.max_concurrent_streams,
-            leaderless_grace: 3 * settings.election,
+            leaderless_grace: 3 * settings.election_timeout,
             slow: settings.slow,
         }
     }
@@ -303,6 +310,7 @@ impl Backend for NodeBackend {
         {
             return Ok(());
         }
+
         let read = async {
             let (reader, index) = oneshot::channel();
             shared.inbox.push_reader(reader);
@@ -311,6 +319,7 @@ impl Backend for NodeBackend {
             shared.wait_applied(index).await;
             Ok(())
         };
+
         match timeout(shared.settings.request_timeout(), read).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => {
@@ -326,8 +335,8 @@ impl Backend for NodeBackend {
 
     fn is_serving(&self) -> bool {
         let shared = &self.shared;
-        let stops = shared.settings.stop_service_on_defrag;
-        !stops || shared.counters.defragmenting.load(Ordering::Relaxed) == 0
+        let stops_on_defrag = shared.settings.stop_service_on_defrag;
+        !stops_on_defrag || shared.counters.defragmenting.load(Ordering::Relaxed) == 0
     }
 
     fn needs_credentials(&self) -> bool {

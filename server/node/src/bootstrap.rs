@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const BOOTSTRAP_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The initial members, and the IDs derived from them.
-pub(super) struct Founding {
+pub(super) struct InitialCluster {
     /// The members of the new cluster, or the current members when joining.
     pub members: Vec<Member>,
     /// This member's ID.
@@ -38,9 +38,9 @@ pub(super) struct Founding {
     "could not ask the existing cluster for its members; does --initial-cluster name one that \
      runs?"
 )]
-pub(crate) struct NoAnswer;
+pub(crate) struct ClusterUnreachable;
 
-impl Founding {
+impl InitialCluster {
     /// Finds the initial membership.
     ///
     /// # Errors
@@ -54,33 +54,37 @@ impl Founding {
             discover::discover_by_srv(&mut config, &srv).await?;
         }
         discover::check_bootstrap(&config).await?;
+
         if !config.join {
-            Self::of(&config).refuse_known(&config, client).await?;
+            Self::from_config(&config)
+                .refuse_if_bootstrapped(&config, client)
+                .await?;
         }
+
         match (config.join, config.discovery.clone()) {
             (true, Some(Discovery::Registry(_))) => {
                 bail!("discovery URL should not be set when joining existing initial cluster")
             }
             (true, _) => Self::join(&config, client).await,
             (false, Some(Discovery::Registry(registry))) => {
-                let own = Self::of(&config).member_id;
+                let own = Self::from_config(&config).member_id;
                 discover::discover_by_registry(&mut config, &registry, own).await?;
-                let founding = Self::of(&config);
+                let cluster = Self::from_config(&config);
                 ensure!(
-                    founding.member_id == own,
+                    cluster.member_id == own,
                     "the members that discovery found have no member {} with the URLs {}: do two \
                      members have one name?",
                     config.name,
                     config.advertise_peer.join(",")
                 );
-                Ok(founding)
+                Ok(cluster)
             }
-            (false, _) => Ok(Self::of(&config)),
+            (false, _) => Ok(Self::from_config(&config)),
         }
     }
 
     /// The members that the flags list.
-    pub fn of(config: &Config) -> Self {
+    pub fn from_config(config: &Config) -> Self {
         let member = |urls: &BTreeSet<String>| {
             let peer_urls: Vec<String> = urls.iter().cloned().collect();
             Member {
@@ -108,14 +112,18 @@ impl Founding {
 
     /// Refuses to bootstrap if the cluster already had this member. A member that lost its data would vote again
     /// without knowing what it acknowledged. As in etcd, the first peer that responds decides.
-    async fn refuse_known(&self, config: &Config, client: &peer::Client) -> anyhow::Result<()> {
+    async fn refuse_if_bootstrapped(
+        &self,
+        config: &Config,
+        client: &peer::Client,
+    ) -> anyhow::Result<()> {
         for url in other_peer_urls(config) {
-            let asked = timeout(
+            let response = timeout(
                 BOOTSTRAP_CHECK_TIMEOUT,
                 client.members(slice::from_ref(&url)),
             )
             .await;
-            let Ok(Ok((_, members))) = asked else {
+            let Ok(Ok((_, members))) = response else {
                 continue;
             };
             refuse_old_peer(client, slice::from_ref(&url)).await?;
@@ -136,17 +144,23 @@ impl Founding {
     /// Gets this member's ID from the existing members. It was added under an ID that only they know.
     pub async fn join(config: &Config, client: &peer::Client) -> anyhow::Result<Self> {
         let urls = other_peer_urls(config);
-        let listed = config.initial_cluster.get(&config.name);
-        let listed: Vec<String> = listed.into_iter().flatten().cloned().collect();
+        let listed: Vec<String> = config
+            .initial_cluster
+            .get(&config.name)
+            .into_iter()
+            .flatten()
+            .cloned()
+            .collect();
+
         let began = Instant::now();
         loop {
             let (cluster_id, members) = client
                 .members(&urls)
                 .await
                 .map_err(anyhow::Error::msg)
-                .context(NoAnswer)?;
+                .context(ClusterUnreachable)?;
             if let Some(member_id) = find_member(&members, &listed).await {
-                may_join(client, &urls, &members, member_id).await?;
+                check_cluster_version(client, &urls, &members, member_id).await?;
                 return Ok(Self {
                     member_id,
                     cluster_id,
@@ -175,9 +189,12 @@ impl Founding {
 
 /// The peer URLs of the others in `--initial-cluster`.
 fn other_peer_urls(config: &Config) -> Vec<String> {
-    let others = config.initial_cluster.iter();
-    let others = others.filter(|(name, _)| **name != config.name);
-    others.flat_map(|(_, urls)| urls.iter().cloned()).collect()
+    config
+        .initial_cluster
+        .iter()
+        .filter(|(name, _)| **name != config.name)
+        .flat_map(|(_, urls)| urls.iter().cloned())
+        .collect()
 }
 
 /// The ID of the member with these peer URLs, or with URLs that resolve to the same addresses. It may have been added
@@ -190,12 +207,12 @@ async fn find_member(members: &[Member], urls: &[String]) -> Option<u64> {
     if let Some(own) = members.iter().find(is_listed) {
         return Some(own.id);
     }
-    let places = discovery::resolve_urls(urls.iter()).await?;
+    let addresses = discovery::resolve_urls(urls.iter()).await?;
     for member in members {
         if discovery::resolve_urls(member.peer_urls.iter())
             .await
             .as_ref()
-            == Some(&places)
+            == Some(&addresses)
         {
             return Some(member.id);
         }
@@ -205,7 +222,7 @@ async fn find_member(members: &[Member], urls: &[String]) -> Option<u64> {
 
 /// Refuses a cluster of a newer release. This server could fail on one of its entries, and again at every restart. As
 /// in etcd, a cluster without a version yet is accepted. Also refuses a cluster with a member that is too old.
-async fn may_join(
+async fn check_cluster_version(
     client: &peer::Client,
     urls: &[String],
     members: &[Member],
@@ -214,11 +231,11 @@ async fn may_join(
     let cluster = client.cluster_version(urls).await;
     // A low version is no proof: a restored cluster keeps that of its snapshot until all members have answered.
     if cluster.is_none_or(|cluster| cluster < version::MIN_CLUSTER) {
-        let refused = refuse_old_peers(client, members.iter(), own).await;
-        refused.context(
+        refuse_old_peers(client, members.iter(), own).await.context(
             "could not join the cluster; remove this member from it with 'etcdctl member remove'",
         )?;
     }
+
     let Some(newer) = cluster.filter(|cluster| *cluster > version::SERVER.release()) else {
         return Ok(());
     };
@@ -237,11 +254,11 @@ pub(super) async fn refuse_old_peers_at_start(
     members: impl Iterator<Item = &Member>,
     own: u64,
 ) -> anyhow::Result<()> {
-    let asked = timeout(
+    let response = timeout(
         BOOTSTRAP_CHECK_TIMEOUT,
         refuse_old_peers(client, members, own),
     );
-    asked.await.unwrap_or(Ok(()))
+    response.await.unwrap_or(Ok(()))
 }
 
 /// Refuses a cluster in which another member answers as an etcd before 3.6.

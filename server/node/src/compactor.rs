@@ -14,7 +14,7 @@ use super::{backend::NodeBackend, shared::Shared};
 /// With a longer retention period, compaction still runs once an hour.
 const MAX_INTERVAL: Duration = Duration::from_secs(3600);
 /// Revision samples in each interval. A failed compaction is retried equally often.
-const NOTES: u32 = 10;
+const SAMPLES_PER_INTERVAL: u32 = 10;
 /// Minimum time between two samples, however short the period is.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 /// Check interval in revision mode.
@@ -36,7 +36,7 @@ pub(crate) enum Schedule {
 pub(crate) struct Periodic {
     period: Duration,
     /// The revisions sampled in the last period, oldest first.
-    noted: VecDeque<i64>,
+    samples: VecDeque<i64>,
     /// The revision of the last compaction.
     last: i64,
     /// The time of the last compaction, or of the start.
@@ -51,24 +51,24 @@ impl Periodic {
     }
 
     fn pause(&self) -> Duration {
-        (self.interval() / NOTES).max(MIN_PAUSE)
+        (self.interval() / SAMPLES_PER_INTERVAL).max(MIN_PAUSE)
     }
 
     /// The number of samples in a period, including both ends.
     fn samples_per_period(&self) -> usize {
-        let notes = self.period.as_nanos() / self.pause().as_nanos();
-        usize::try_from(notes).map_or(usize::MAX, |notes| notes.saturating_add(1))
+        let samples = self.period.as_nanos() / self.pause().as_nanos();
+        usize::try_from(samples).map_or(usize::MAX, |samples| samples.saturating_add(1))
     }
 
     fn add_sample(&mut self, revision: i64) {
-        self.noted.push_back(revision);
-        if self.noted.len() > self.samples_per_period() {
-            self.noted.pop_front();
+        self.samples.push_back(revision);
+        if self.samples.len() > self.samples_per_period() {
+            self.samples.pop_front();
         }
     }
 
     fn due_revision(&mut self, now: Duration) -> Option<i64> {
-        let oldest = *self.noted.front()?;
+        let oldest = *self.samples.front()?;
         if now.saturating_sub(self.since) < self.wait || oldest == self.last {
             return None;
         }
@@ -83,7 +83,7 @@ impl Schedule {
         match policy {
             AutoCompaction::Periodic(period) => Self::Periodic(Periodic {
                 period,
-                noted: VecDeque::new(),
+                samples: VecDeque::new(),
                 last: 0,
                 since: now,
                 wait: period,
@@ -112,20 +112,20 @@ impl Schedule {
         match self {
             Self::Periodic(periodic) => periodic.due_revision(now),
             Self::Revisions { kept, last } => {
-                let at = revision.saturating_sub(*kept);
-                (at > 0 && at != *last).then_some(at)
+                let target = revision.saturating_sub(*kept);
+                (target > 0 && target != *last).then_some(target)
             }
         }
     }
 
     /// Records a successful compaction. Without this call, it is due again after the next pause.
-    pub fn record_compaction(&mut self, at: i64, now: Duration) {
+    pub fn record_compaction(&mut self, target: i64, now: Duration) {
         match self {
             Self::Periodic(periodic) => {
-                periodic.last = at;
+                periodic.last = target;
                 periodic.since = now;
             }
-            Self::Revisions { last, .. } => *last = at,
+            Self::Revisions { last, .. } => *last = target,
         }
     }
 
@@ -148,22 +148,22 @@ pub(crate) async fn run(shared: Arc<Shared>, policy: AutoCompaction) {
         if !shared.is_leader() {
             continue;
         }
-        let Some(at) = schedule.due_revision(shared.now(), revision()) else {
+        let Some(target) = schedule.due_revision(shared.now(), revision()) else {
             continue;
         };
-        info!(revision = at, "starting auto {mode} compaction");
+        info!(revision = target, "starting auto {mode} compaction");
         let backend = NodeBackend::new(Arc::clone(&shared));
         let request = CompactionRequest {
-            revision: at,
+            revision: target,
             physical: false,
         };
         match backend.compact(&Caller::server(), request).await {
             // A client may have compacted further already.
             Ok(_) | Err(Error::Compacted) => {
-                info!(revision = at, "completed auto {mode} compaction");
-                schedule.record_compaction(at, shared.now());
+                info!(revision = target, "completed auto {mode} compaction");
+                schedule.record_compaction(target, shared.now());
             }
-            Err(error) => warn!(revision = at, %error, "failed auto {mode} compaction"),
+            Err(error) => warn!(revision = target, %error, "failed auto {mode} compaction"),
         }
     }
 }
@@ -176,12 +176,12 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
     const HOUR: Duration = Duration::from_secs(3600);
 
-    /// Simulates `time` with one new revision each second, starting at 1. Returns the time and revision of each
-    /// compaction. `works` says whether compaction is possible at a given time.
-    fn compactions(
+    /// Simulates `time` with one new revision each second, starting at 1. Returns the second and the revision of each
+    /// compaction. `can_compact` says whether compaction is possible at a given time.
+    fn simulate_compactions(
         policy: AutoCompaction,
         time: Duration,
-        works: impl Fn(Duration) -> bool,
+        can_compact: impl Fn(Duration) -> bool,
     ) -> Vec<(u64, i64)> {
         let revision = |now: Duration| 1 + now.as_secs() as i64;
         let mut now = Duration::ZERO;
@@ -190,32 +190,35 @@ mod tests {
         while now < time {
             schedule.add_sample(revision(now));
             now += schedule.pause();
-            if !works(now) {
+            if !can_compact(now) {
                 continue;
             }
-            if let Some(at) = schedule.due_revision(now, revision(now)) {
-                done.push((now.as_secs(), at));
-                schedule.record_compaction(at, now);
+            if let Some(target) = schedule.due_revision(now, revision(now)) {
+                done.push((now.as_secs(), target));
+                schedule.record_compaction(target, now);
             }
         }
         done
     }
 
     #[test]
-    fn a_short_period_is_kept_each_time_it_is_over() {
-        let found = compactions(AutoCompaction::Periodic(10 * MINUTE), HOUR, |_| true);
+    fn short_retention_compacts_once_per_period() {
+        let compacted = simulate_compactions(AutoCompaction::Periodic(10 * MINUTE), HOUR, |_| true);
         // Samples are a minute apart. The oldest of 11 is a period and a pause old.
-        assert_eq!(found[..3], [(600, 1), (1200, 541), (1800, 1141)]);
-        let found = compactions(AutoCompaction::Periodic(5 * SECOND), 20 * SECOND, |_| true);
-        assert_eq!(found[..3], [(5, 1), (10, 5), (15, 10)]);
+        assert_eq!(compacted[..3], [(600, 1), (1200, 541), (1800, 1141)]);
+        let compacted =
+            simulate_compactions(AutoCompaction::Periodic(5 * SECOND), 20 * SECOND, |_| true);
+        assert_eq!(compacted[..3], [(5, 1), (10, 5), (15, 10)]);
     }
 
     #[test]
-    fn a_long_period_is_kept_every_hour() {
-        let found = compactions(AutoCompaction::Periodic(24 * HOUR), 27 * HOUR, |_| true);
+    fn long_retention_compacts_hourly() {
+        let compacted =
+            simulate_compactions(AutoCompaction::Periodic(24 * HOUR), 27 * HOUR, |_| true);
         let hour = 3600;
+        // The second of each compaction, and its revision.
         assert_eq!(
-            found,
+            compacted,
             [
                 (24 * hour, 1),
                 (25 * hour, 3241),
@@ -226,36 +229,37 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_is_made_up_for_at_once() {
-        let from = |now: Duration| now >= 25 * MINUTE;
-        let found = compactions(AutoCompaction::Periodic(10 * MINUTE), HOUR, from);
-        assert_eq!(found[..2], [(1500, 841), (2100, 1441)]);
+    fn missed_compaction_runs_at_next_check() {
+        let can_compact = |now: Duration| now >= 25 * MINUTE;
+        let compacted =
+            simulate_compactions(AutoCompaction::Periodic(10 * MINUTE), HOUR, can_compact);
+        assert_eq!(compacted[..2], [(1500, 841), (2100, 1441)]);
     }
 
     #[test]
     fn without_new_revisions_nothing_is_compacted() {
         let mut schedule = Schedule::new(AutoCompaction::Periodic(SECOND), Duration::ZERO);
         let mut now = Duration::ZERO;
-        let mut found = Vec::new();
+        let mut compacted = Vec::new();
         for _ in 0..100 {
             schedule.add_sample(7);
             now += schedule.pause();
-            if let Some(at) = schedule.due_revision(now, 7) {
-                found.push(at);
-                schedule.record_compaction(at, now);
+            if let Some(target) = schedule.due_revision(now, 7) {
+                compacted.push(target);
+                schedule.record_compaction(target, now);
             }
         }
-        assert_eq!(found, [7]);
+        assert_eq!(compacted, [7]);
     }
 
     #[test]
-    fn so_many_revisions_are_kept() {
+    fn revision_mode_keeps_configured_count() {
         let policy = AutoCompaction::Revisions(1000);
-        let found = compactions(policy, HOUR / 2, |_| true);
-        assert_eq!(found, [(1200, 201), (1500, 501), (1800, 801)]);
-        let late = |now: Duration| now > HOUR / 4;
+        let compacted = simulate_compactions(policy, HOUR / 2, |_| true);
+        assert_eq!(compacted, [(1200, 201), (1500, 501), (1800, 801)]);
+        let can_compact = |now: Duration| now > HOUR / 4;
         assert_eq!(
-            compactions(policy, HOUR / 2, late),
+            simulate_compactions(policy, HOUR / 2, can_compact),
             [(1200, 201), (1500, 501), (1800, 801)]
         );
     }
@@ -271,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn no_period_is_too_short_to_be_slept() {
+    fn tiny_period_gets_minimum_pause() {
         let schedule = Schedule::new(AutoCompaction::Periodic(Duration::from_nanos(1)), SECOND);
         assert_eq!(schedule.pause(), MIN_PAUSE);
     }

@@ -22,61 +22,64 @@ use tokio::{
 };
 use tracing::{error, info, warn};
 
-use self::compare::{CompactionVerdict, Finding, Initial, OwnHash, Peer};
+use self::compare::{CompactionVerdict, Finding, InitialVerdict, OwnHash, Peer};
 use super::{backend::NodeBackend, shared::Shared};
 
 /// The intervals of the periodic checks.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Checks {
+pub(crate) struct CheckIntervals {
     /// Interval of the leader's check of all keys. Zero disables it.
-    pub keys_every: Duration,
+    pub keys: Duration,
     /// Interval of the compaction hash check. `None` disables it.
-    pub compactions_every: Option<Duration>,
+    pub compactions: Option<Duration>,
 }
 
 /// The local member for the initial check, before the node runs.
-pub(crate) struct Local<'a> {
+pub(crate) struct InitialCheck<'a> {
     pub member_id: u64,
     pub cluster_id: u64,
     pub members: &'a Members,
     pub client: &'a Client,
     /// Timeout for each peer.
-    pub limit: Duration,
+    pub timeout: Duration,
 }
 
-impl Local<'_> {
+impl InitialCheck<'_> {
     /// Compares this member's keys with those of its peers, before it serves requests.
     ///
     /// # Errors
     /// A peer has the same history with different contents. The message is etcd's.
-    pub async fn check<S: Read + Send + 'static>(&self, view: View<S>) -> anyhow::Result<()> {
+    pub async fn run<S: Read + Send + 'static>(&self, view: View<S>) -> anyhow::Result<()> {
         let member = format!("{:x}", self.member_id);
-        info!("local-member-id" = member, timeout = ?self.limit, "starting initial corruption check");
+        info!("local-member-id" = member, timeout = ?self.timeout, "starting initial corruption check");
         let hash = tokio::task::spawn_blocking(move || view.hash_kv(0)).await?;
         let hash = match hash {
             Ok(hash) => hash,
             Err(error) => bail!("{member} failed to fetch hash ({error})"),
         };
+
         let others = other_members(self.members, self.member_id);
         let peers = fetch_hashes(
             self.client,
             self.cluster_id,
             others,
             hash.revision,
-            self.limit,
+            self.timeout,
         )
         .await;
-        let mut differ = 0;
+
+        let mut mismatches = 0;
         for peer in &peers {
-            let outcome = compare::judge_initial(&hash, peer);
-            if outcome == Initial::Differs {
-                differ += 1;
+            let outcome = compare::compare_initial(&hash, peer);
+            if outcome == InitialVerdict::Differs {
+                mismatches += 1;
             }
             log_initial(&member, &hash, peer, outcome);
         }
+
         ensure!(
-            differ == 0,
-            "{member} found data inconsistency with peers: its keys differ from those of {differ} \
+            mismatches == 0,
+            "{member} found data inconsistency with peers: its keys differ from those of {mismatches} \
              of {} at revision {}. Find out which one is wrong ('etcdctl endpoint hashkv --cluster'); \
              remove it from the cluster, delete its data directory and add it again",
             peers.len(),
@@ -90,16 +93,20 @@ impl Local<'_> {
     }
 }
 
-fn log_initial(member: &str, own: &KeyValueHash, peer: &Peer, outcome: Initial) {
+fn log_initial(member: &str, own: &KeyValueHash, peer: &Peer, outcome: InitialVerdict) {
     let text = match outcome {
-        Initial::Equal | Initial::Silent => return,
-        Initial::Differs => "found different hash values from remote peer",
-        Initial::OtherCompaction => "found different compact revision values from remote peer",
-        Initial::Slow => "cannot fetch hash from slow remote peer",
-        Initial::Ahead => "cannot fetch hash from remote peer; local member is behind",
-        Initial::Foreign => "cluster ID mismatch",
+        InitialVerdict::Equal | InitialVerdict::Unreachable => return,
+        InitialVerdict::Differs => "found different hash values from remote peer",
+        InitialVerdict::OtherCompaction => {
+            "found different compact revision values from remote peer"
+        }
+        InitialVerdict::PeerBehind => "cannot fetch hash from slow remote peer",
+        InitialVerdict::PeerCompacted => {
+            "cannot fetch hash from remote peer; local member is behind"
+        }
+        InitialVerdict::OtherCluster => "cluster ID mismatch",
     };
-    let answer = peer.answer.as_ref().ok();
+    let response = peer.response.as_ref().ok();
     warn!(
         "local-member-id" = member,
         "local-member-revision" = own.revision,
@@ -107,17 +114,20 @@ fn log_initial(member: &str, own: &KeyValueHash, peer: &Peer, outcome: Initial) 
         "local-member-hash" = own.hash,
         "remote-peer-id" = %format_args!("{:x}", peer.id),
         "remote-peer-endpoints" = ?peer.urls,
-        "remote-peer-revision" = answer.map(|answer| answer.current),
-        "remote-peer-compact-revision" = answer.map(|answer| answer.compact_revision),
-        "remote-peer-hash" = answer.map(|answer| answer.hash),
+        "remote-peer-revision" = response.map(|response| response.current),
+        "remote-peer-compact-revision" = response.map(|response| response.compact_revision),
+        "remote-peer-hash" = response.map(|response| response.hash),
         text
     );
 }
 
 /// All members but one.
 fn other_members(members: &Members, own: u64) -> Vec<Member> {
-    let others = members.iter().filter(|member| member.id != own);
-    others.cloned().collect()
+    members
+        .iter()
+        .filter(|member| member.id != own)
+        .cloned()
+        .collect()
 }
 
 /// Requests the hash from all members concurrently. The results are sorted by member ID.
@@ -126,46 +136,46 @@ async fn fetch_hashes(
     cluster_id: u64,
     members: Vec<Member>,
     revision: i64,
-    limit: Duration,
+    timeout: Duration,
 ) -> Vec<Peer> {
-    let mut asked = JoinSet::new();
+    let mut requests = JoinSet::new();
     for member in members
         .into_iter()
         .filter(|member| !member.peer_urls.is_empty())
     {
         let client = client.clone();
-        asked.spawn(async move {
+        requests.spawn(async move {
             let urls = member.peer_urls;
-            let answer = client.hash_kv(cluster_id, &urls, revision, limit).await;
+            let response = client.hash_kv(cluster_id, &urls, revision, timeout).await;
             Peer {
                 id: member.id,
                 urls,
-                answer,
+                response,
             }
         });
     }
-    let mut peers = asked.join_all().await;
+    let mut peers = requests.join_all().await;
     peers.sort_by_key(|peer| peer.id);
     peers
 }
 
 /// Starts the leader's periodic checks.
-pub(crate) fn spawn(tasks: &mut JoinSet<()>, shared: &Arc<Shared>, checks: Checks) {
-    if !checks.keys_every.is_zero() {
-        tasks.spawn(compare_keys(Arc::clone(shared), checks.keys_every));
+pub(crate) fn spawn(tasks: &mut JoinSet<()>, shared: &Arc<Shared>, checks: CheckIntervals) {
+    if !checks.keys.is_zero() {
+        tasks.spawn(check_keys_periodically(Arc::clone(shared), checks.keys));
     }
-    if let Some(every) = checks.compactions_every {
-        tasks.spawn(compare_compactions(Arc::clone(shared), every));
+    if let Some(period) = checks.compactions {
+        tasks.spawn(check_compactions_periodically(Arc::clone(shared), period));
     }
 }
 
-async fn compare_keys(shared: Arc<Shared>, every: Duration) {
+async fn check_keys_periodically(shared: Arc<Shared>, period: Duration) {
     info!(
         "local-member-id" = %format_args!("{:x}", shared.settings.member_id),
-        interval = ?every,
+        interval = ?period,
         "enabled corruption checking"
     );
-    let mut ticks = interval_at(Instant::now() + every, every);
+    let mut ticks = interval_at(Instant::now() + period, period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
@@ -180,12 +190,13 @@ async fn compare_keys(shared: Arc<Shared>, every: Duration) {
 
 async fn check_keys(shared: &Arc<Shared>) -> Result<(), Error> {
     let backend = NodeBackend::new(Arc::clone(shared));
-    let before = OwnHash::of(backend.hash_at(0).await?);
+    let before = OwnHash::new(backend.hash_at(0).await?);
     let peers = fetch_peer_hashes(shared, before.hash.revision).await;
     // A peer may be ahead because of requests in flight. Catch up first, so that only real differences remain.
     backend.wait_linearizable().await?;
-    let after = OwnHash::of(backend.hash_at(0).await?);
-    let findings = compare::keys(shared.settings.member_id, &before, &after, &peers);
+    let after = OwnHash::new(backend.hash_at(0).await?);
+
+    let findings = compare::compare_keys(shared.settings.member_id, &before, &after, &peers);
     for finding in &findings {
         log_finding(finding);
     }
@@ -193,7 +204,8 @@ async fn check_keys(shared: &Arc<Shared>) -> Result<(), Error> {
     if let Some(finding) = findings.first() {
         raise_corrupt_alarm(shared, finding.member());
     }
-    let checked = peers.iter().filter(|peer| peer.answer.is_ok()).count();
+
+    let checked = peers.iter().filter(|peer| peer.response.is_ok()).count();
     info!(
         "number-of-peers-checked" = checked,
         "finished peer corruption check"
@@ -212,7 +224,7 @@ fn log_finding(finding: &Finding) {
             "hash-2" = after.hash,
             "found hash mismatch"
         ),
-        Finding::Ahead { member, own, other } => warn!(
+        Finding::RevisionAhead { member, own, other } => warn!(
             "leader-revision" = own,
             "follower-revision" = other,
             "follower-peer-id" = %format_args!("{member:x}"),
@@ -235,11 +247,11 @@ fn log_finding(finding: &Finding) {
     }
 }
 
-async fn compare_compactions(shared: Arc<Shared>, every: Duration) {
+async fn check_compactions_periodically(shared: Arc<Shared>, period: Duration) {
     // The last revision that all members agreed on.
     let mut checked = i64::MIN;
     loop {
-        sleep(every).await;
+        sleep(period).await;
         if shared.is_leader() {
             checked = checked.max(check_compactions(&shared, checked).await);
         }
@@ -249,24 +261,26 @@ async fn compare_compactions(shared: Arc<Shared>, every: Duration) {
 /// Finds the newest compaction after `checked` for which all members have a hash. Returns its revision if they agree.
 async fn check_compactions(shared: &Arc<Shared>, checked: i64) -> i64 {
     let leader = shared.settings.member_id;
-    let mut kept = shared.published.load().view.compaction_hashes();
-    kept.retain(|hash| hash.revision > checked);
-    let count = kept.len();
+    let mut hashes = shared.published.load().view.compaction_hashes();
+    hashes.retain(|hash| hash.revision > checked);
+    let count = hashes.len();
+
     info!(
         "local-member-id" = %format_args!("{leader:x}"),
         timeout = ?shared.settings.request_timeout(),
         "starting compact hash check"
     );
+
     let mut agreed = checked;
     let mut examined = 0;
-    for own in kept.into_iter().rev() {
+    for own in hashes.into_iter().rev() {
         examined += 1;
         let peers = fetch_peer_hashes(shared, own.revision).await;
         if peers.is_empty() {
             continue;
         }
         log_skipped(leader, &own, &peers);
-        match compare::judge_compaction(leader, &own, &peers) {
+        match compare::compare_compaction(leader, &own, &peers) {
             CompactionVerdict::Agreed => {
                 info!(
                     "number-of-peers-checked" = peers.len(),
@@ -293,6 +307,7 @@ async fn check_compactions(shared: &Arc<Shared>, checked: i64) -> i64 {
             }
         }
     }
+
     info!(
         "number-of-hashes-checked" = examined.min(count),
         "finished compaction hash check"
@@ -302,11 +317,11 @@ async fn check_compactions(shared: &Arc<Shared>, checked: i64) -> i64 {
 
 fn log_skipped(leader: u64, own: &KeyValueHash, peers: &[Peer]) {
     for peer in peers {
-        let reason = match &peer.answer {
+        let reason = match &peer.response {
             Err(_) => "no response".to_owned(),
-            Ok(answer) if answer.compact_revision != own.compact_revision => format!(
+            Ok(response) if response.compact_revision != own.compact_revision => format!(
                 "the peer's CompactRevision {} doesn't match leader's CompactRevision {}",
-                answer.compact_revision, own.compact_revision
+                response.compact_revision, own.compact_revision
             ),
             Ok(_) => continue,
         };
@@ -321,8 +336,8 @@ fn log_skipped(leader: u64, own: &KeyValueHash, peers: &[Peer]) {
 }
 
 fn log_differing(leader: u64, own: &KeyValueHash, alarms: &[u64], groups: &[(u32, Vec<u64>)]) {
-    let of_cluster = alarms == [compare::WHOLE_CLUSTER];
-    if of_cluster {
+    let has_no_majority = alarms == [compare::WHOLE_CLUSTER];
+    if has_no_majority {
         error!(
             "leader-id" = %format_args!("{leader:x}"),
             "leader-revision" = own.revision,
@@ -341,7 +356,7 @@ fn log_differing(leader: u64, own: &KeyValueHash, alarms: &[u64], groups: &[(u32
             "leader-hash" = own.hash,
             "peer-hash" = hash,
             "peer-ids" = ids.join(","),
-            "quorum-exist" = !of_cluster,
+            "quorum-exist" = !has_no_majority,
             "Detected compaction hash mismatch"
         );
     }
@@ -353,8 +368,14 @@ async fn fetch_peer_hashes(shared: &Shared, revision: i64) -> Vec<Peer> {
         return Vec::new();
     };
     let others = other_members(&shared.published.load().members, settings.member_id);
-    let (cluster, limit) = (settings.cluster_id, settings.request_timeout());
-    fetch_hashes(transport.client(), cluster, others, revision, limit).await
+    fetch_hashes(
+        transport.client(),
+        settings.cluster_id,
+        others,
+        revision,
+        settings.request_timeout(),
+    )
+    .await
 }
 
 /// Proposes a member's CORRUPT alarm without waiting. If that fails, the next check finds the mismatch again.

@@ -9,7 +9,7 @@ use axum::{
 };
 use serde_json::{Value, json};
 
-use crate::Node;
+use crate::node::Node;
 
 /// The routes below `/debug`.
 pub(crate) fn router(node: &Node) -> Router {
@@ -47,7 +47,10 @@ fn render_vars(raft: &Value) -> Response {
 /// The resident memory of the process, under Go's name for it.
 fn memory_stats() -> Value {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let resident = statm.split(' ').nth(1).and_then(|pages| pages.parse().ok());
-    let resident: u64 = resident.unwrap_or_default();
+    let resident: u64 = statm
+        .split(' ')
+        .nth(1)
+        .and_then(|pages| pages.parse().ok())
+        .unwrap_or_default();
     json!({ "Sys": resident * rustix::param::page_size() as u64 })
 }

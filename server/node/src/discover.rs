@@ -16,7 +16,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs SRV discovery if it is configured and this member has no data yet. Returns the name that peer certificates must
 /// be valid for.
-pub(crate) async fn begin(config: &mut Config) -> anyhow::Result<ExpectedName> {
+pub(crate) async fn prepare_srv(config: &mut Config) -> anyhow::Result<ExpectedName> {
     let Some(Discovery::Srv(srv)) = config.discovery.clone() else {
         return Ok(ExpectedName::Host);
     };
@@ -46,20 +46,22 @@ pub(crate) async fn begin(config: &mut Config) -> anyhow::Result<ExpectedName> {
 /// Reads the initial cluster from SRV records. Returns whether any member uses TLS.
 pub(crate) async fn discover_by_srv(config: &mut Config, srv: &Srv) -> anyhow::Result<bool> {
     let resolver = Resolver::from_system()?;
-    let found = resolver.lookup_members(
-        &srv.domain,
-        &srv.service_name,
-        &config.name,
-        &config.advertise_peer,
-    );
-    let found = found.await.context("error setting up initial cluster")?;
-    if let Some(error) = &found.missing {
+    let records = resolver
+        .lookup_members(
+            &srv.domain,
+            &srv.service_name,
+            &config.name,
+            &config.advertise_peer,
+        )
+        .await
+        .context("error setting up initial cluster")?;
+    if let Some(error) = &records.missing {
         warn!(%error, "failed to resolve during SRV discovery");
     }
-    for node in found.cluster.split(',') {
+    for node in records.cluster.split(',') {
         info!(node, "got bootstrap from DNS for etcd-server");
     }
-    config.discovered(&found.cluster)?;
+    config.discovered(&records.cluster)?;
     ensure!(
         config.initial_cluster.contains_key(&config.name),
         "error setting up initial cluster: cannot find local etcd member {:?} in SRV records: none \
@@ -67,7 +69,7 @@ pub(crate) async fn discover_by_srv(config: &mut Config, srv: &Srv) -> anyhow::R
         config.name,
         config.advertise_peer.join(",")
     );
-    Ok(found.secure)
+    Ok(records.secure)
 }
 
 /// Registers this member's ID in the discovery cluster, waits until enough members have registered, and reads the
@@ -84,6 +86,7 @@ pub(crate) async fn discover_by_registry(
         .map(|url| format!("{}={url}", config.name))
         .collect();
     let options = options(registry).map_err(|error| discovery_error(&error))?;
+
     let joined = discovery::join(&options, member_id, &pairs.join(",")).await;
     if joined == Err(discovery::Error::Full) {
         warn!(
@@ -93,6 +96,7 @@ pub(crate) async fn discover_by_registry(
         );
         warn!("do not reuse discovery token; generate a new one to bootstrap a cluster");
     }
+
     let cluster = joined.map_err(|error| discovery_error(&error))?;
     config
         .discovered(&cluster)
@@ -117,6 +121,7 @@ fn options(registry: &Registry) -> Result<discovery::Options, tls::Error> {
         || registry.ca.is_some()
         || registry.insecure_skip_verify
         || !registry.insecure_transport;
+
     let tls = Tls::load(
         "discovery",
         tls::Options {
@@ -126,6 +131,7 @@ fn options(registry: &Registry) -> Result<discovery::Options, tls::Error> {
             ..tls::Options::default()
         },
     )?;
+
     Ok(discovery::Options {
         token: registry.token.clone(),
         endpoints: registry.endpoints.clone(),

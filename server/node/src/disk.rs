@@ -38,7 +38,7 @@ const MARKER: &str = "low-water";
 const MIN_LOW_BYTES: u64 = 16 << 20;
 const MIN_BALLAST_BYTES: u64 = 8 << 20;
 /// Size of each write of zeros, on file systems without `fallocate`.
-const CHUNK: usize = 1 << 20;
+const ZEROS_BYTES: usize = 1 << 20;
 
 /// The disks to check, and the thresholds.
 #[derive(Clone, Debug)]
@@ -54,21 +54,21 @@ pub(crate) struct Policy {
 }
 
 impl Policy {
-    pub fn of(config: &Config) -> Self {
-        let places = datadir::DataPaths::of(config);
+    pub fn from_config(config: &Config) -> Self {
+        let paths = datadir::DataPaths::of(config);
         let segment = config.wal_segment_bytes;
         let flush = (engine::MEMTABLE_BYTES as u64).min(2 * segment);
         Self {
             low_bytes: (2 * segment + 2 * flush).max(MIN_LOW_BYTES),
             ballast_bytes: segment.max(MIN_BALLAST_BYTES),
-            engines: places.engines(),
-            folders: vec![places.folder.clone(), places.log],
-            member: places.folder,
+            engines: paths.engines(),
+            folders: vec![paths.folder.clone(), paths.log],
+            member: paths.folder,
         }
     }
 
     /// Writes are accepted again with this much free space.
-    fn enough_bytes(&self) -> u64 {
+    fn resume_bytes(&self) -> u64 {
         self.low_bytes + self.low_bytes / 2
     }
 
@@ -107,22 +107,22 @@ impl Policy {
 
     /// The folder on the fullest disk, and its free bytes.
     fn fullest_disk(&self) -> io::Result<(&Path, u64)> {
-        let mut least: Option<(&Path, u64)> = None;
+        let mut fullest: Option<(&Path, u64)> = None;
         for folder in &self.folders {
             let free = free_bytes(folder)?;
-            if least.is_none_or(|(_, other)| free < other) {
-                least = Some((folder, free));
+            if fullest.is_none_or(|(_, other)| free < other) {
+                fullest = Some((folder, free));
             }
         }
-        least.ok_or_else(|| ErrorKind::NotFound.into())
+        fullest.ok_or_else(|| ErrorKind::NotFound.into())
     }
 
     /// Reserves the ballast, if there is enough space.
     fn reserve_ballast(&self, free: u64) -> io::Result<()> {
         let path = self.ballast_path();
-        let there = fs::metadata(&path).map_or(0, |found| found.len());
+        let current_bytes = fs::metadata(&path).map_or(0, |metadata| metadata.len());
         // Compare the length, because a power cut can leave a partial file.
-        if free < self.enough_bytes() + self.ballast_bytes || there == self.ballast_bytes {
+        if free < self.resume_bytes() + self.ballast_bytes || current_bytes == self.ballast_bytes {
             return Ok(());
         }
         let reserved = reserve(&path, self.ballast_bytes);
@@ -140,12 +140,12 @@ fn reserve(path: &Path, bytes: u64) -> io::Result<()> {
         Err(rustix::io::Errno::OPNOTSUPP) => {}
         reserved => return Ok(reserved?),
     }
-    let zeros = vec![0; CHUNK];
-    let mut left = bytes;
-    while left > 0 {
-        let piece = left.min(CHUNK as u64);
-        file.write_all(&zeros[..piece as usize])?;
-        left -= piece;
+    let zeros = vec![0; ZEROS_BYTES];
+    let mut remaining = bytes;
+    while remaining > 0 {
+        let length = remaining.min(ZEROS_BYTES as u64);
+        file.write_all(&zeros[..length as usize])?;
+        remaining -= length;
     }
     Ok(())
 }
@@ -176,18 +176,18 @@ enum Step {
     Unmark,
 }
 
-fn next_step(policy: &Policy, found: DiskState) -> Step {
-    if found.free < policy.low_bytes {
-        return if found.raised {
+fn next_step(policy: &Policy, disk_state: DiskState) -> Step {
+    if disk_state.free < policy.low_bytes {
+        return if disk_state.raised {
             Step::Nothing
         } else {
             Step::Raise
         };
     }
-    if found.free < policy.enough_bytes() || !found.marked {
+    if disk_state.free < policy.resume_bytes() || !disk_state.marked {
         return Step::Nothing;
     }
-    if found.beyond_quota || found.cleared {
+    if disk_state.beyond_quota || disk_state.cleared {
         Step::Unmark
     } else {
         Step::Clear
@@ -200,8 +200,9 @@ pub(crate) async fn run(shared: Arc<Shared>, policy: Policy) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let policy = Arc::new(policy);
     let own = shared.settings.member_id;
-    let mut silent = BTreeMap::new();
+    let mut unreachable_since = BTreeMap::new();
     let mut cleared = false;
+
     loop {
         ticks.tick().await;
         if shared.engine.load().background_errors() > 0 {
@@ -212,23 +213,27 @@ pub(crate) async fn run(shared: Arc<Shared>, policy: Policy) {
             ));
             return;
         }
-        let (task_policy, node) = (Arc::clone(&policy), Arc::clone(&shared));
+
+        let task_policy = Arc::clone(&policy);
+        let task_shared = Arc::clone(&shared);
         // A hung disk must not block other tasks.
         let result =
-            tokio::task::spawn_blocking(move || check_disk(&task_policy, &node, cleared)).await;
+            tokio::task::spawn_blocking(move || check_disk(&task_policy, &task_shared, cleared))
+                .await;
         cleared = false;
         match result {
-            Ok(Ok(Step::Raise)) => _ = propose(&shared, AlarmAction::Activate, own).await,
+            Ok(Ok(Step::Raise)) => _ = propose_alarm(&shared, AlarmAction::Activate, own).await,
             Ok(Ok(Step::Clear)) => {
-                cleared = propose(&shared, AlarmAction::Deactivate, own).await;
+                cleared = propose_alarm(&shared, AlarmAction::Deactivate, own).await;
             }
             Ok(Ok(_)) => {}
             Ok(Err(error)) => warn!(%error, "could not read the free space of the disk"),
             Err(error) => warn!(%error, "could not read the free space of the disk"),
         }
-        if let Some(member) = find_stale_alarm(&shared, &mut silent) {
+
+        if let Some(member) = find_stale_alarm(&shared, &mut unreachable_since) {
             info!(member = %format_args!("{member:x}"), "disarming the NOSPACE alarm of a removed or unreachable member");
-            propose(&shared, AlarmAction::Deactivate, member).await;
+            propose_alarm(&shared, AlarmAction::Deactivate, member).await;
         }
     }
 }
@@ -237,30 +242,40 @@ pub(crate) async fn run(shared: Arc<Shared>, policy: Policy) {
 /// If it returns with a full disk, it raises the alarm again.
 ///
 /// Only that member knows whether its disk or the quota caused the alarm. So no alarm is disarmed while the store
-/// exceeds its quota. `silent` records since when members with an alarm are unreachable.
-fn find_stale_alarm(shared: &Shared, silent: &mut BTreeMap<u64, Instant>) -> Option<u64> {
+/// exceeds its quota. `unreachable_since` records since when members with an alarm are unreachable.
+fn find_stale_alarm(
+    shared: &Shared,
+    unreachable_since: &mut BTreeMap<u64, Instant>,
+) -> Option<u64> {
     let published = shared.published.load();
     if !shared.is_leader() || published.view.size() >= quota(shared) {
-        silent.clear();
+        unreachable_since.clear();
         return None;
     }
-    let raised = published.alarms.of(AlarmType::Nospace).into_iter();
-    let raised: Vec<u64> = raised.map(|alarm| alarm.member_id).collect();
+
+    let raised: Vec<u64> = published
+        .alarms
+        .of(AlarmType::Nospace)
+        .into_iter()
+        .map(|alarm| alarm.member_id)
+        .collect();
     // Alarms that a user raised for an unknown member ID stay, as in etcd.
     let is_other = |id| id != shared.settings.member_id && published.members.get(id).is_some();
-    let is_heard = |id| {
+    let is_connected = |id| {
         let transport = shared.transport();
         transport.is_some_and(|transport| transport.active_since(id).is_some())
     };
-    let is_silent = |id: &u64| raised.contains(id) && is_other(*id) && !is_heard(*id);
-    for id in raised.iter().filter(|id| is_silent(id)) {
-        silent.entry(*id).or_insert_with(Instant::now);
+    let is_unreachable = |id: &u64| raised.contains(id) && is_other(*id) && !is_connected(*id);
+    for id in raised.iter().filter(|id| is_unreachable(id)) {
+        unreachable_since.entry(*id).or_insert_with(Instant::now);
     }
-    silent.retain(|id, _| is_silent(id));
+    unreachable_since.retain(|id, _| is_unreachable(id));
+
     let removed = raised.iter().find(|id| published.members.is_removed(**id));
-    let mut lost = silent.iter();
-    let lost = lost.find(|(_, since)| since.elapsed() >= UNREACHABLE_TIMEOUT);
-    removed.or(lost.map(|(id, _)| id)).copied()
+    let timed_out = unreachable_since
+        .iter()
+        .find(|(_, since)| since.elapsed() >= UNREACHABLE_TIMEOUT);
+    removed.or(timed_out.map(|(id, _)| id)).copied()
 }
 
 /// The quota of the store, in bytes.
@@ -272,29 +287,34 @@ fn check_disk(policy: &Policy, shared: &Shared, cleared: bool) -> io::Result<Ste
     let published = shared.published.load();
     // Measure before the free space. Files deleted in between then count as free twice until the next check, but never
     // as used.
-    let came = shared.snapshots.pending_bytes(published.applied.index)?;
-    let passing = came + policy.engines.spare_bytes()?;
+    let snapshot_bytes = shared.snapshots.pending_bytes(published.applied.index)?;
+    let temporary_bytes = snapshot_bytes + policy.engines.spare_bytes()?;
     let engine = shared.engine.load().disk_bytes();
     // The space of a pending snapshot is free again after its installation.
-    let free_then = free_bytes(&policy.member)? + passing;
-    shared.snapshots.record_space(free_then, engine, &published);
+    let free_after_install = free_bytes(&policy.member)? + temporary_bytes;
+    shared
+        .snapshots
+        .record_space(free_after_install, engine, &published);
+
     let (folder, free) = policy.fullest_disk()?;
-    let disk = |folder: &Path| fs::metadata(folder).map(|found| found.dev());
-    let is_there = passing > 0 && disk(folder)? == disk(&policy.member)?;
-    if is_there && free + passing >= policy.low_bytes {
+    let disk = |folder: &Path| fs::metadata(folder).map(|metadata| metadata.dev());
+    let is_on_same_disk = temporary_bytes > 0 && disk(folder)? == disk(&policy.member)?;
+    if is_on_same_disk && free + temporary_bytes >= policy.low_bytes {
         // The temporary space of a snapshot is no reason to refuse writes in the whole cluster.
         return Ok(Step::Nothing);
     }
+
     let raised = published.alarms.of(AlarmType::Nospace);
     let own = shared.settings.member_id;
-    let found = DiskState {
+    let disk_state = DiskState {
         free,
         raised: raised.iter().any(|alarm| alarm.member_id == own),
         marked: policy.marker_path().exists(),
         beyond_quota: published.view.size() >= quota(shared),
         cleared,
     };
-    let step = next_step(policy, found);
+    let step = next_step(policy, disk_state);
+
     match step {
         Step::Raise => {
             error!(
@@ -303,7 +323,7 @@ fn check_disk(policy: &Policy, shared: &Shared, cleared: bool) -> io::Result<Ste
                 "low-water-bytes" = policy.low_bytes,
                 "the disk is nearly full: the cluster accepts only deletes and compactions. Free space on this \
                  disk or enlarge it; writes resume automatically when {} bytes are free",
-                policy.enough_bytes()
+                policy.resume_bytes()
             );
             // If the disk is too full for the marker, a user must disarm the alarm after a restart.
             if let Err(error) = File::create(policy.marker_path()) {
@@ -318,7 +338,7 @@ fn check_disk(policy: &Policy, shared: &Shared, cleared: bool) -> io::Result<Ste
 }
 
 /// Proposes a change of a member's alarm, and returns whether it succeeded. Without a quorum, the next check retries.
-async fn propose(shared: &Arc<Shared>, action: AlarmAction, member_id: u64) -> bool {
+async fn propose_alarm(shared: &Arc<Shared>, action: AlarmAction, member_id: u64) -> bool {
     let request = InternalRaftRequest {
         alarm: Some(AlarmRequest {
             action: action as i32,
@@ -354,6 +374,7 @@ mod tests {
     #[test]
     fn only_a_low_space_alarm_is_disarmed() {
         let policy = policy(Path::new("member"));
+        // The low-water mark is 100 bytes, and writes resume at 150.
         for (free, raised, marked, beyond_quota, expected) in [
             (99, false, false, false, Step::Raise),
             (0, false, true, true, Step::Raise),
@@ -368,28 +389,28 @@ mod tests {
             (150, true, false, false, Step::Nothing),
             (150, false, false, true, Step::Nothing),
         ] {
-            let found = DiskState {
+            let disk_state = DiskState {
                 free,
                 raised,
                 marked,
                 beyond_quota,
                 cleared: false,
             };
-            assert_eq!(next_step(&policy, found), expected, "{found:?}");
+            assert_eq!(next_step(&policy, disk_state), expected, "{disk_state:?}");
             let cleared = DiskState {
                 cleared: true,
-                ..found
+                ..disk_state
             };
-            let then = match expected {
+            let expected_next = match expected {
                 Step::Clear => Step::Unmark,
                 same => same,
             };
-            assert_eq!(next_step(&policy, cleared), then, "{cleared:?}");
+            assert_eq!(next_step(&policy, cleared), expected_next, "{cleared:?}");
         }
     }
 
     #[test]
-    fn ballast_is_reserved_if_it_fits_and_released_on_low_space() {
+    fn ballast_follows_free_space() {
         let folder = tempfile::tempdir().unwrap();
         let mut policy = policy(folder.path());
         policy.release_ballast().unwrap();
@@ -406,7 +427,7 @@ mod tests {
         policy.low_bytes = u64::MAX;
         policy.release_ballast().unwrap();
         assert!(!policy.ballast_path().exists());
-        let (found, free) = policy.fullest_disk().unwrap();
-        assert!(found == folder.path() && free > 0);
+        let (fullest, free) = policy.fullest_disk().unwrap();
+        assert!(fullest == folder.path() && free > 0);
     }
 }

@@ -18,18 +18,21 @@ use super::{backend::NodeBackend, peers, shared::Shared};
 
 impl NodeBackend {
     /// Executes a downgrade request, and returns the cluster version.
-    pub(super) async fn change_downgrade(&self, r: &DowngradeRequest) -> Result<Version, Error> {
-        match r.action() {
+    pub(super) async fn change_downgrade(
+        &self,
+        request: &DowngradeRequest,
+    ) -> Result<Version, Error> {
+        match request.action() {
             DowngradeAction::Validate => {
-                self.downgrade_target(&r.version).await?;
+                self.downgrade_target(&request.version).await?;
             }
             DowngradeAction::Enable => {
-                let target = self
-                    .downgrade_target(&r.version)
-                    .await
-                    .inspect_err(|error| {
-                        warn!(%error, "reject downgrade request");
-                    })?;
+                let target =
+                    self.downgrade_target(&request.version)
+                        .await
+                        .inspect_err(|error| {
+                            warn!(%error, "reject downgrade request");
+                        })?;
                 self.set_downgrade(Some(target)).await?;
             }
             DowngradeAction::Cancel => {
@@ -75,14 +78,14 @@ impl NodeBackend {
     }
 
     async fn set_downgrade(&self, target: Option<Version>) -> Result<(), Error> {
-        let request = InternalRaftRequest {
+        let proposal = InternalRaftRequest {
             downgrade_info_set: Some(DowngradeInfoSetRequest {
                 enabled: target.is_some(),
                 ver: target.map(|target| target.to_string()).unwrap_or_default(),
             }),
             ..InternalRaftRequest::default()
         };
-        self.propose(request).await.map(|_| ())
+        self.propose(proposal).await.map(|_| ())
     }
 }
 

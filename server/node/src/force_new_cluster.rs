@@ -10,14 +10,14 @@ use tracing::{info, warn};
 use wal::{OsVfs, Reader, Wal};
 
 /// Bytes of entries that are read at once.
-const PIECE: usize = 8 << 20;
+const READ_BYTES: usize = 8 << 20;
 
 /// The member's state and WAL before the new cluster is forced.
 pub(crate) struct LocalState<'a> {
     /// This member. Its peer URLs are used if the membership does not include it.
     pub own: Member,
     /// Whether this member was removed from its cluster.
-    pub removed: bool,
+    pub is_removed: bool,
     /// The voters and learners as of entry `applied`.
     pub conf_state: &'a ConfState,
     /// The last entry in the state.
@@ -26,16 +26,16 @@ pub(crate) struct LocalState<'a> {
     pub hard_state: HardState,
     /// Whether uncommitted entries are kept, as the operator's record requires. The last acknowledged writes are often
     /// in the WAL but not yet known to be committed. etcd's flag discards them.
-    pub keeps_all: bool,
+    pub keeps_uncommitted: bool,
 }
 
 /// The member cannot form a cluster by itself. Its WAL is unchanged.
 #[derive(Debug, thiserror::Error)]
 #[error("--force-new-cluster: {0}")]
-pub(crate) struct Unfit(&'static str);
+pub(crate) struct CannotForce(&'static str);
 
-/// Makes this member the only one. Entries not known to be committed are discarded, unless [`Left::keeps_all`] is set.
-/// Entries that count as committed then remove the other members.
+/// Makes this member the only one. Entries not known to be committed are discarded, unless
+/// [`LocalState::keeps_uncommitted`] is set. Entries that count as committed then remove the other members.
 ///
 /// Both steps are one durable write. A crash can leave a part of it, which does not count as committed. Starting with
 /// the same flag repeats the write.
@@ -43,18 +43,19 @@ pub(crate) struct Unfit(&'static str);
 /// Returns whether the WAL changed. The caller must then reopen it.
 ///
 /// # Errors
-/// [`Unfit`] for a learner, a removed member, or a member without data. Otherwise the WAL could not be read or written.
-pub(crate) fn restart_alone(wal: &mut Wal<OsVfs>, left: &LocalState<'_>) -> anyhow::Result<bool> {
+/// [`CannotForce`] for a learner, a removed member, or a member without data. Otherwise the WAL could not be read or written.
+pub(crate) fn restart_alone(wal: &mut Wal<OsVfs>, local: &LocalState<'_>) -> anyhow::Result<bool> {
     // The commit index is written without its own sync. Every applied entry was committed.
-    let known = left.hard_state.commit().max(left.applied);
-    let commit = if left.keeps_all {
+    let known_commit = local.hard_state.commit().max(local.applied);
+    let commit = if local.keeps_uncommitted {
         wal.last_index()
     } else {
-        known
+        known_commit
     };
-    let members = members_at(&wal.reader(), left, commit)?;
-    let own = left.own.id;
-    let unfit = if left.removed || members.removed.contains(&own) {
+
+    let members = members_at(&wal.reader(), local, commit)?;
+    let own = local.own.id;
+    let obstacle = if local.is_removed || members.removed.contains(&own) {
         Some(
             "this member was removed from its cluster, and an ID never comes back. Force a member \
              that was not, or restore a snapshot with 'etcdutl snapshot restore'",
@@ -69,17 +70,19 @@ pub(crate) fn restart_alone(wal: &mut Wal<OsVfs>, left: &LocalState<'_>) -> anyh
     } else {
         None
     };
-    if let Some(why) = unfit {
-        return Err(Unfit(why).into());
+    if let Some(reason) = obstacle {
+        return Err(CannotForce(reason).into());
     }
+
     let mut changes = Vec::new();
     // Add this member first: there must be a voter at each step.
     if !members.all.contains(&own) {
-        changes.push(members::add(0, &left.own));
+        changes.push(members::add(0, &local.own));
     }
     let others = members.all.iter().filter(|&&id| id != own);
     changes.extend(others.map(|&id| members::remove(0, id)));
-    let term = left.hard_state.term();
+
+    let term = local.hard_state.term();
     let mut entries: Vec<Entry> = (commit + 1..)
         .zip(&changes)
         .map(|(index, change)| Entry {
@@ -89,9 +92,10 @@ pub(crate) fn restart_alone(wal: &mut Wal<OsVfs>, left: &LocalState<'_>) -> anyh
             data: Some(change.encode_to_vec().into()),
         })
         .collect();
+
     let discarded = wal.last_index().saturating_sub(commit);
     if entries.is_empty() {
-        if wal.last_index() == known {
+        if wal.last_index() == known_commit {
             return Ok(false);
         }
         // An empty entry overwrites the discarded entries, or carries the commit index for the kept ones. A crash may
@@ -103,9 +107,10 @@ pub(crate) fn restart_alone(wal: &mut Wal<OsVfs>, left: &LocalState<'_>) -> anyh
             data: None,
         });
     }
+
     let hard_state = HardState {
         commit: Some(commit + entries.len() as u64),
-        ..left.hard_state
+        ..local.hard_state
     };
     if discarded > 0 {
         warn!(
@@ -113,19 +118,23 @@ pub(crate) fn restart_alone(wal: &mut Wal<OsVfs>, left: &LocalState<'_>) -> anyh
             discarded, "discarding uncommitted WAL entries"
         );
     }
+
     wal.append(&entries, Some(&hard_state), true)
         .context("could not write the entries that force a new cluster")?;
     info!(
-        removed = others_text(&members.all, own),
+        removed = format_other_ids(&members.all, own),
         commit_index = hard_state.commit(),
         "forcing restart member"
     );
     Ok(true)
 }
 
-fn others_text(all: &BTreeSet<u64>, own: u64) -> String {
-    let others = all.iter().filter(|&&id| id != own);
-    let others: Vec<String> = others.map(|id| format!("{id:x}")).collect();
+fn format_other_ids(all: &BTreeSet<u64>, own: u64) -> String {
+    let others: Vec<String> = all
+        .iter()
+        .filter(|&&id| id != own)
+        .map(|id| format!("{id:x}"))
+        .collect();
     others.join(",")
 }
 
@@ -140,10 +149,10 @@ struct Members {
 /// The membership at index `commit`: that of the state, plus the later changes.
 fn members_at(
     reader: &Reader<OsVfs>,
-    left: &LocalState<'_>,
+    local: &LocalState<'_>,
     commit: u64,
 ) -> anyhow::Result<Members> {
-    let state = left.conf_state;
+    let state = local.conf_state;
     let learners: BTreeSet<u64> = state.learners.iter().copied().collect();
     let mut members = Members {
         all: state
@@ -155,10 +164,11 @@ fn members_at(
         learners,
         removed: BTreeSet::new(),
     };
-    let mut next = left.applied + 1;
+
+    let mut next = local.applied + 1;
     while next <= commit {
         let entries = reader
-            .read(next, commit + 1, PIECE)
+            .read(next, commit + 1, READ_BYTES)
             .context("could not read the log")?;
         let Some(last) = entries.last().and_then(|entry| entry.index) else {
             break;
@@ -227,16 +237,16 @@ mod tests {
     }
 
     /// A WAL with three initial members, and an uncommitted entry that adds a fourth.
-    fn log(folder: &std::path::Path) -> (Arc<OsVfs>, Wal<OsVfs>) {
+    fn create_wal(folder: &std::path::Path) -> (Arc<OsVfs>, Wal<OsVfs>) {
         let vfs = Arc::new(OsVfs::new());
         let metadata = Metadata {
             node_id: OWN,
             cluster_id: 9,
         };
         let mut wal = Wal::create(Arc::clone(&vfs), folder, metadata, Options::default()).unwrap();
-        let founders: Vec<Member> = (1..=3).map(member).collect();
+        let initial_members: Vec<Member> = (1..=3).map(member).collect();
         let mut entries: Vec<Entry> = (1..)
-            .zip(members::bootstrap_changes(&founders))
+            .zip(members::bootstrap_changes(&initial_members))
             .map(|(index, found)| change(index, 1, &found))
             .collect();
         entries.push(change(4, 2, &members::add(7, &member(4))));
@@ -249,10 +259,10 @@ mod tests {
         (vfs, wal)
     }
 
-    fn left(conf_state: &ConfState, applied: u64) -> LocalState<'_> {
+    fn local_state(conf_state: &ConfState, applied: u64) -> LocalState<'_> {
         LocalState {
             own: member(OWN),
-            removed: false,
+            is_removed: false,
             conf_state,
             applied,
             hard_state: HardState {
@@ -260,97 +270,102 @@ mod tests {
                 vote: Some(2),
                 commit: Some(3),
             },
-            keeps_all: false,
+            keeps_uncommitted: false,
         }
     }
 
-    fn ids(wal: &Wal<OsVfs>, commit: u64) -> Vec<u64> {
-        let nothing = ConfState::default();
-        let all = members_at(&wal.reader(), &left(&nothing, 0), commit).unwrap();
-        all.all.into_iter().collect()
+    fn member_ids_at(wal: &Wal<OsVfs>, commit: u64) -> Vec<u64> {
+        let no_members = ConfState::default();
+        members_at(&wal.reader(), &local_state(&no_members, 0), commit)
+            .unwrap()
+            .all
+            .into_iter()
+            .collect()
     }
 
     #[test]
-    fn others_are_removed_and_what_is_not_committed_is_gone() {
+    fn removes_others_and_discards_uncommitted_entries() {
         let folder = tempfile::tempdir().unwrap();
-        let (vfs, mut wal) = log(&folder.path().join("wal"));
-        let nothing = ConfState::default();
-        assert!(restart_alone(&mut wal, &left(&nothing, 0)).unwrap());
+        let (vfs, mut wal) = create_wal(&folder.path().join("wal"));
+        let no_members = ConfState::default();
+        assert!(restart_alone(&mut wal, &local_state(&no_members, 0)).unwrap());
         drop(wal);
         let dir = folder.path().join("wal");
         let (mut wal, recovered) = Wal::open(vfs, &dir, 0, Options::default()).unwrap();
         assert_eq!(wal.last_index(), 5);
         assert_eq!(recovered.hard_state.commit(), 5);
-        assert_eq!(ids(&wal, 5), [OWN]);
+        assert_eq!(member_ids_at(&wal, 5), [OWN]);
         // The second time there is nothing to do.
         let again = LocalState {
             hard_state: recovered.hard_state,
-            ..left(&nothing, 0)
+            ..local_state(&no_members, 0)
         };
         assert!(!restart_alone(&mut wal, &again).unwrap());
     }
 
     #[test]
-    fn all_that_is_there_is_kept_when_an_operator_asks() {
+    fn operator_keeps_uncommitted_entries() {
         let folder = tempfile::tempdir().unwrap();
-        let (_, mut wal) = log(&folder.path().join("wal"));
-        let nothing = ConfState::default();
-        let left = LocalState {
-            keeps_all: true,
-            ..left(&nothing, 0)
+        let (_, mut wal) = create_wal(&folder.path().join("wal"));
+        let no_members = ConfState::default();
+        let local = LocalState {
+            keeps_uncommitted: true,
+            ..local_state(&no_members, 0)
         };
-        assert!(restart_alone(&mut wal, &left).unwrap());
+        assert!(restart_alone(&mut wal, &local).unwrap());
         // The fourth entry, which is not known to be committed, and three removals.
         assert_eq!(wal.last_index(), 7);
-        assert_eq!(ids(&wal, 4), [1, 2, 3, 4]);
-        assert_eq!(ids(&wal, 7), [OWN]);
+        assert_eq!(member_ids_at(&wal, 4), [1, 2, 3, 4]);
+        assert_eq!(member_ids_at(&wal, 7), [OWN]);
     }
 
     /// A power cut may tear the write between its entries and its hard state.
     #[test]
-    fn removals_without_their_commit_index_are_committed_the_second_time() {
+    fn retry_commits_removals_of_torn_write() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path().join("wal");
-        let (vfs, mut wal) = log(&dir);
-        let removals = (5..).zip(2..=4);
-        let removals = removals.map(|(index, id)| change(index, 2, &members::remove(0, id)));
-        let removals: Vec<Entry> = removals.collect();
+        let (vfs, mut wal) = create_wal(&dir);
+        // Entries 5 to 7 remove the members 2 to 4.
+        let removals: Vec<Entry> = (5..)
+            .zip(2..=4)
+            .map(|(index, id)| change(index, 2, &members::remove(0, id)))
+            .collect();
         wal.append(&removals, None, true).unwrap();
-        let nothing = ConfState::default();
+        let no_members = ConfState::default();
         let torn = LocalState {
-            keeps_all: true,
-            ..left(&nothing, 0)
+            keeps_uncommitted: true,
+            ..local_state(&no_members, 0)
         };
         assert!(restart_alone(&mut wal, &torn).unwrap());
         drop(wal);
         let (wal, recovered) = Wal::open(vfs, &dir, 0, Options::default()).unwrap();
         assert_eq!((wal.last_index(), recovered.hard_state.commit()), (8, 8));
-        assert_eq!(ids(&wal, 8), [OWN]);
+        assert_eq!(member_ids_at(&wal, 8), [OWN]);
     }
 
     /// The applied index may be ahead of the WAL's commit index, which has no sync of its own.
     #[test]
-    fn what_is_applied_counts_as_committed() {
+    fn applied_entries_count_as_committed() {
         let folder = tempfile::tempdir().unwrap();
-        let (_, mut wal) = log(&folder.path().join("wal"));
+        let (_, mut wal) = create_wal(&folder.path().join("wal"));
         let state = ConfState {
             voters: vec![1, 2, 3, 4],
             ..ConfState::default()
         };
-        assert!(restart_alone(&mut wal, &left(&state, 4)).unwrap());
+        assert!(restart_alone(&mut wal, &local_state(&state, 4)).unwrap());
         assert_eq!(wal.last_index(), 7);
-        assert_eq!(ids(&wal, 7), [OWN]);
+        assert_eq!(member_ids_at(&wal, 7), [OWN]);
     }
 
     #[test]
-    fn an_entry_that_does_nothing_replaces_those_of_a_member_that_is_alone() {
+    fn empty_entry_overwrites_single_members_tail() {
         let folder = tempfile::tempdir().unwrap();
-        let (_, mut wal) = log(&folder.path().join("wal"));
+        let (_, mut wal) = create_wal(&folder.path().join("wal"));
         let state = ConfState {
             voters: vec![OWN],
             ..ConfState::default()
         };
-        assert!(restart_alone(&mut wal, &left(&state, 3)).unwrap());
+        assert!(restart_alone(&mut wal, &local_state(&state, 3)).unwrap());
         assert_eq!(wal.last_index(), 4);
         let entry = wal.reader().read(4, 5, 1).unwrap().remove(0);
         assert_eq!(entry.r#type(), EntryType::EntryNormal);
@@ -358,38 +373,41 @@ mod tests {
     }
 
     #[test]
-    fn an_unfit_member_is_refused_unchanged() {
+    fn ineligible_member_is_refused_unchanged() {
         let folder = tempfile::tempdir().unwrap();
-        let (_, mut wal) = log(&folder.path().join("wal"));
+        let (_, mut wal) = create_wal(&folder.path().join("wal"));
         let learner = ConfState {
             voters: vec![2],
             learners: vec![OWN],
             ..ConfState::default()
         };
-        let mut check = |left: LocalState<'_>, expected: &str| {
-            let error = restart_alone(&mut wal, &left).unwrap_err().to_string();
+        let mut check = |local: LocalState<'_>, expected: &str| {
+            let error = restart_alone(&mut wal, &local).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
             assert_eq!(wal.last_index(), 4);
         };
-        check(left(&learner, 3), "is a learner");
-        let nothing = ConfState::default();
+
+        check(local_state(&learner, 3), "is a learner");
+        let no_members = ConfState::default();
         let empty = LocalState {
             hard_state: HardState::default(),
-            ..left(&nothing, 0)
+            ..local_state(&no_members, 0)
         };
         check(empty, "has received nothing");
+
         let removed = LocalState {
-            removed: true,
-            ..left(&learner, 3)
+            is_removed: true,
+            ..local_state(&learner, 3)
         };
         check(removed, "was removed");
+
         // Also when the state does not know it yet.
         let entry = change(4, 2, &members::remove(7, OWN));
         wal.append(&[entry], None, true).unwrap();
-        let nothing = ConfState::default();
+        let no_members = ConfState::default();
         let all = LocalState {
-            keeps_all: true,
-            ..left(&nothing, 0)
+            keeps_uncommitted: true,
+            ..local_state(&no_members, 0)
         };
         let error = restart_alone(&mut wal, &all).unwrap_err().to_string();
         assert!(error.contains("was removed"), "{error}");

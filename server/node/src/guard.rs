@@ -1,6 +1,6 @@
 //! The bootstrap guard: reads the bootstrap record and the disk, waits if needed, and maintains the identity file.
 //!
-//! The decision table is in the crate `record`. The order of steps makes every crash safe:
+//! The decision table is in the crate `contract`. The order of steps makes every crash safe:
 //! 1. The identity is synced, with the bootstrap settings.
 //! 2. The node creates and syncs the data.
 //! 3. The record is marked as used, and the mark is synced. Only then are clients and peers served.
@@ -24,10 +24,13 @@ use datadir::{read_identity, write_synced};
 use process::format_error;
 use tracing::{info, warn};
 
-use crate::{Node, startup_router::Front, security::MemberTls};
+use crate::{
+    bootstrap::ClusterUnreachable, force_new_cluster::CannotForce, node::Node, security::MemberTls,
+    startup_router::StartupRouter,
+};
 
 /// How often a waiting member reads its record.
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before a joining member retries when no member of the cluster responds.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -38,28 +41,28 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) async fn start(
     config: &mut Config,
     guard: &Guard,
-    front: &Front,
-    secured: &MemberTls,
+    startup_router: &StartupRouter,
+    tls: &MemberTls,
 ) -> anyhow::Result<Node> {
     loop {
-        let guarded = wait(config, guard, front).await?;
-        match Node::start(config, true, secured).await {
+        let admitted = wait_until_admitted(config, guard, startup_router).await?;
+        match Node::start(config, true, tls).await {
             Ok(node) => {
                 failpoint::GUARD_BEFORE_MARK.hit();
-                guarded.mark_started(node.cluster_id())?;
+                admitted.mark_started(node.cluster_id())?;
                 return Ok(node);
             }
             // Pod names may not resolve yet, other members may still be starting, and the record may change.
-            Err(error) if error.is::<crate::NoAnswer>() => {
+            Err(error) if error.is::<ClusterUnreachable>() => {
                 let why = format_error(&error);
                 warn!(
                     error = why,
                     "no member of the cluster to join responds yet; retrying"
                 );
-                front.set_wait_reason(&why);
+                startup_router.set_wait_reason(&why);
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            Err(error) => return Err(guarded.handle_failed_start(error)),
+            Err(error) => return Err(admitted.handle_failed_start(error)),
         }
     }
 }
@@ -71,14 +74,18 @@ pub(crate) fn write_termination_message(guard: &Guard, refusal: &Refusal) {
     if !path.exists() {
         return;
     }
-    let words = serde_json::to_vec(&refusal.termination()).unwrap_or_default();
-    if let Err(error) = fs::write(path, words) {
+    let message = serde_json::to_vec(&refusal.termination()).unwrap_or_default();
+    if let Err(error) = fs::write(path, message) {
         warn!(%error, path = %path.display(), "could not write the termination message");
     }
 }
 
 /// Waits until the member may start, and sets the bootstrap flags in `config`.
-async fn wait(config: &mut Config, guard: &Guard, front: &Front) -> anyhow::Result<AdmittedMember> {
+async fn wait_until_admitted(
+    config: &mut Config,
+    guard: &Guard,
+    startup_router: &StartupRouter,
+) -> anyhow::Result<AdmittedMember> {
     let pod = Pod {
         uid: guard.pod_uid.clone(),
         cluster_uid: guard.cluster_uid.clone(),
@@ -87,19 +94,19 @@ async fn wait(config: &mut Config, guard: &Guard, front: &Front) -> anyhow::Resu
     let mut logged_reason = String::new();
     loop {
         match evaluate(config, guard, &pod)? {
-            Evaluation::Start(guarded) => return Ok(*guarded),
+            Evaluation::Start(admitted) => return Ok(*admitted),
             Evaluation::Wait(why) if why != logged_reason => {
                 info!(
                     why,
                     record = %guard.record.display(),
                     "waiting for the bootstrap record"
                 );
-                front.set_wait_reason(&why);
+                startup_router.set_wait_reason(&why);
                 logged_reason = why;
             }
             Evaluation::Wait(_) => {}
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -118,12 +125,14 @@ fn evaluate(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Eva
         Ok(record) => (record, None),
         Err(problem) => (None, Some(format!("the record cannot be read: {problem}"))),
     };
+
     // Existing data needs neither record nor marks, so errors in those must not block it.
-    let used = match &record {
+    let is_used = match &record {
         Some(record) if !disk.data => is_marked(&guard.marks, record)?,
         _ => false,
     };
-    match decide_start(&disk, record.as_ref(), used, pod) {
+
+    match decide_start(&disk, record.as_ref(), is_used, pod) {
         Decision::Run => {
             if let Some(problem) = problem {
                 warn!(
@@ -131,25 +140,26 @@ fn evaluate(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Result<Eva
                     "starting on the existing data without the bootstrap record"
                 );
             }
-            let own = |record: &Record| record.member_pod_uid.as_ref() == Some(&pod.uid);
+            let is_for_this_pod =
+                |record: &Record| record.member_pod_uid.as_ref() == Some(&pod.uid);
             let record = record
-                .filter(own)
+                .filter(is_for_this_pod)
                 .filter(|record| record.bootstrap_settings().is_some());
-            let guarded = AdmittedMember::new(config, guard, disk, record, pod);
-            guarded.restore_bootstrap_flags(config);
-            Ok(Evaluation::Start(guarded))
+            let admitted = AdmittedMember::new(config, guard, disk, record, pod);
+            admitted.restore_bootstrap_flags(config);
+            Ok(Evaluation::Start(admitted))
         }
         Decision::Begin => {
-            let mut guarded = AdmittedMember::new(config, guard, disk, record, pod);
-            match guarded.begin(config)? {
+            let mut admitted = AdmittedMember::new(config, guard, disk, record, pod);
+            match admitted.begin(config)? {
                 Some(problem) => Ok(Evaluation::Wait(problem)),
-                None => Ok(Evaluation::Start(guarded)),
+                None => Ok(Evaluation::Start(admitted)),
             }
         }
         Decision::Force(record) => {
-            let mut guarded = AdmittedMember::new(config, guard, disk, None, pod);
-            guarded.force_new_cluster(config, record)?;
-            Ok(Evaluation::Start(guarded))
+            let mut admitted = AdmittedMember::new(config, guard, disk, None, pod);
+            admitted.force_new_cluster(config, record)?;
+            Ok(Evaluation::Start(admitted))
         }
         Decision::Wait(why) => Ok(Evaluation::Wait(problem.unwrap_or(why))),
         Decision::Refuse(refusal) => Err(refusal.into()),
@@ -164,7 +174,7 @@ struct AdmittedMember {
     /// The record to mark as used.
     record: Option<Record>,
     /// Whether the disk had no data before.
-    fresh: bool,
+    had_no_data: bool,
 }
 
 impl AdmittedMember {
@@ -188,7 +198,7 @@ impl AdmittedMember {
             marks: guard.marks.clone(),
             identity,
             record,
-            fresh: !disk.data,
+            had_no_data: !disk.data,
         })
     }
 
@@ -213,11 +223,13 @@ impl AdmittedMember {
         if let Err(error) = config.begin(begun.join, &begun.initial_cluster, &begun.token) {
             return Ok(Some(format!("the record cannot be acted on: {error}")));
         }
+
         // Check first that the mark can be written. Without it, a member that lost its disk could bootstrap twice.
         write_synced(&self.marks, ".writable", b"").context("nothing was touched")?;
         info!(action = ?record.action, record = record.record_id, "bootstrapping as the bootstrap record says");
         self.identity.last_record_id = Some(record.record_id.clone());
         self.identity.begun = Some(begun);
+
         datadir::make_private(&self.data_dir)?;
         // Sync the folder's directory entry. A mount point has none on its own disk, and needs none.
         if let Some(parent) = self.data_dir.parent() {
@@ -239,11 +251,11 @@ impl AdmittedMember {
 
     /// Handles a failed start. If the member cannot be forced, its WAL is unchanged, so the intent is cleared again.
     fn handle_failed_start(mut self, error: anyhow::Error) -> anyhow::Error {
-        match error.downcast::<crate::Unfit>() {
-            Ok(unfit) => {
+        match error.downcast::<CannotForce>() {
+            Ok(cannot_force) => {
                 self.identity.forcing = None;
                 match self.write_identity() {
-                    Ok(()) => Refusal::NotForced(unfit.to_string()).into(),
+                    Ok(()) => Refusal::NotForced(cannot_force.to_string()).into(),
                     Err(error) => error,
                 }
             }
@@ -260,6 +272,7 @@ impl AdmittedMember {
             self.identity.cluster_id.clone_from(&cluster_id);
             self.write_identity()?;
         }
+
         if self.identity.cluster_id != cluster_id {
             self.identity.cluster_id = cluster_id;
             // Only informational: the data has the ID too.
@@ -270,11 +283,12 @@ impl AdmittedMember {
                 );
             }
         }
+
         let Some(record) = &self.record else {
             return Ok(());
         };
         match write_synced(&self.marks, &record.record_id, b"") {
-            Err(error) if self.fresh => Err(error),
+            Err(error) if self.had_no_data => Err(error),
             Err(error) => {
                 // Existing data still runs. But until the record says `run`, a disk lost now would go unnoticed.
                 warn!(

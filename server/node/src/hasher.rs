@@ -56,9 +56,13 @@ pub(super) async fn run(shared: Arc<Shared>, mut compactions: mpsc::UnboundedRec
 /// Adds to the queue, and drops its oldest hash if there are too many. etcd also keeps no hash for a compaction that
 /// overlaps another one. The members compare the newest hash that all of them have.
 fn enqueue(waiting: &mut VecDeque<Compaction>, next: Compaction) {
-    let is_hash = |of: &Compaction| matches!(of, Compaction::Scheduled(_));
+    let is_hash = |compaction: &Compaction| matches!(compaction, Compaction::Scheduled(_));
     waiting.push_back(next);
-    if waiting.iter().filter(|of| is_hash(of)).count() > MAX_WAITING_HASHES
+    if waiting
+        .iter()
+        .filter(|compaction| is_hash(compaction))
+        .count()
+        > MAX_WAITING_HASHES
         && let Some(oldest) = waiting.iter().position(is_hash)
         && let Some(Compaction::Scheduled(hash)) = waiting.remove(oldest)
     {
@@ -69,23 +73,25 @@ fn enqueue(waiting: &mut VecDeque<Compaction>, next: Compaction) {
     }
 
     // Of two adjacent reports, the later one includes the earlier.
-    while let Some(at) =
-        (1..waiting.len()).find(|at| !is_hash(&waiting[at - 1]) && !is_hash(&waiting[*at]))
+    while let Some(index) =
+        (1..waiting.len()).find(|index| !is_hash(&waiting[index - 1]) && !is_hash(&waiting[*index]))
     {
-        waiting.remove(at - 1);
+        waiting.remove(index - 1);
     }
 }
 
 /// No request waits for the result. A failure is fatal, like any failed read.
 fn compute(shared: &Shared, hash: CompactionHash<Snapshot>) {
     failpoint::COMPACT_BEFORE_HASH.hit();
-    let (revision, mut pace, mut unpaced) = (hash.revision(), Pace::new(shared), 0);
+    let revision = hash.revision();
+    let mut pace = Pace::new(shared);
+    let mut bytes_since_pause = 0;
     let on_row = |bytes| {
-        unpaced += bytes;
-        if unpaced < STEP_BYTES {
+        bytes_since_pause += bytes;
+        if bytes_since_pause < STEP_BYTES {
             return;
         }
-        unpaced = 0;
+        bytes_since_pause = 0;
         // Each hash that waits keeps an old state on the disk. So this one hurries once a later compaction has begun.
         if shared.published.load().view.compact_revision() <= revision {
             pace.rest(shared);

@@ -83,8 +83,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn requests_that_arrive_together_wake_the_thread_once() {
-        let (inbox, (to_raft, inputs)) = (Inbox::default(), RaftQueue::new());
+    async fn concurrent_requests_wake_raft_once() {
+        let inbox = Inbox::default();
+        let (to_raft, inputs) = RaftQueue::new();
         let read = async || {
             inbox.push_reader(oneshot::channel().0);
             let announced = inbox.announce(&to_raft).await;

@@ -26,7 +26,10 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use super::{NodeBackend, Snapshot, lock_lessor, shared::Shared};
+use super::{
+    backend::NodeBackend,
+    shared::{Shared, Snapshot},
+};
 
 /// How often idle accounts are dropped.
 const IDLE_POLL: Duration = Duration::from_millis(500);
@@ -42,23 +45,30 @@ const COLLECTOR_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) fn open(config: &Config) -> anyhow::Result<Option<Interceptor>> {
     let limiter = config.limits_file.as_deref().map(|path| {
         let limiter = Limiter::default();
-        let rules = reload::read(path, MAX_FILE_BYTES).map_err(anyhow::Error::from);
-        let rules = rules.and_then(|bytes| parse_rules(&bytes, config.guard.is_some()));
+        let rules = reload::read(path, MAX_FILE_BYTES)
+            .map_err(anyhow::Error::from)
+            .and_then(|bytes| parse_rules(&bytes, config.guard.is_some()));
         let unusable = || format!("--cairn-limits-file={} cannot be used", path.display());
         limiter.set_rules(rules.with_context(unusable)?);
         anyhow::Ok(Arc::new(limiter))
     });
-    let audit = config.audit.as_ref().map(|of| open_audit(of, &config.name));
-    let (limiter, audit) = (limiter.transpose()?, audit.transpose()?);
+    let audit = config
+        .audit
+        .as_ref()
+        .map(|settings| open_audit(settings, &config.name));
+    let limiter = limiter.transpose()?;
+    let audit = audit.transpose()?;
     Ok((limiter.is_some() || audit.is_some()).then_some(Interceptor { limiter, audit }))
 }
 
 /// Refuses rules that would never match, except under the operator. There they may be from before an upgrade, which
 /// must not stop the members, and the cluster's status reports them.
-fn parse_rules(bytes: &[u8], is_operated: bool) -> anyhow::Result<Rules> {
+fn parse_rules(bytes: &[u8], is_under_operator: bool) -> anyhow::Result<Rules> {
     let rules = Rules::parse(bytes)?;
     match rules.find_unmatchable() {
-        Some(problem) if is_operated => warn!(problem, "a rule of the limits may never match"),
+        Some(problem) if is_under_operator => {
+            warn!(problem, "a rule of the limits may never match")
+        }
         Some(problem) => {
             bail!("{problem}. If the rule is meant as it stands, add literal: true to it")
         }
@@ -74,6 +84,7 @@ fn open_audit(settings: &config::Audit, member: &str) -> anyhow::Result<Arc<Audi
         values: settings.values,
         required: settings.required,
     });
+
     match &settings.log {
         // A rotation would rename a pipe or a device.
         Some(AuditLog::File(path, _)) if path.exists() && !path.is_file() => {
@@ -87,6 +98,7 @@ fn open_audit(settings: &config::Audit, member: &str) -> anyhow::Result<Arc<Audi
         Some(AuditLog::Stdout) => audit.add_file(io::stdout())?,
         None => {}
     }
+
     if let Some(url) = &settings.collector {
         let options = tls::Options {
             trusted_ca: settings.collector_ca.clone(),
@@ -99,6 +111,7 @@ fn open_audit(settings: &config::Audit, member: &str) -> anyhow::Result<Arc<Audi
             collector_channel(url, &tls, COLLECTOR_DIAL_TIMEOUT)
         })?;
     }
+
     Ok(Arc::new(audit))
 }
 
@@ -107,13 +120,14 @@ pub(super) fn spawn(tasks: &mut JoinSet<()>, shared: &Arc<Shared>, config: &Conf
     let (Some(limiter), Some(path)) = (shared.limiter(), &config.limits_file) else {
         return;
     };
-    tasks.spawn(apply_changes(
+    tasks.spawn(reload_limits(
         Arc::clone(shared),
         Arc::clone(limiter),
         path.clone(),
         config.guard.is_some(),
     ));
     tasks.spawn(count_prefixes(Arc::clone(shared), Arc::clone(limiter)));
+
     let accounts = Arc::clone(limiter);
     tasks.spawn(async move {
         loop {
@@ -121,29 +135,31 @@ pub(super) fn spawn(tasks: &mut JoinSet<()>, shared: &Arc<Shared>, config: &Conf
             accounts.drop_idle();
         }
     });
-    let (shared, limiter) = (Arc::clone(shared), Arc::clone(limiter));
+
+    let shared = Arc::clone(shared);
+    let limiter = Arc::clone(limiter);
     tasks.spawn(async move {
         loop {
             sleep(LEASE_POLL).await;
             limiter
                 .leases()
-                .sweep(|id| lock_lessor(&shared).contains(id));
+                .sweep(|id| shared.lock_lessor().contains(id));
         }
     });
 }
 
 /// Applies the file when it changes. An unusable file leaves the limits as they are.
-async fn apply_changes(
+async fn reload_limits(
     shared: Arc<Shared>,
     limiter: Arc<Limiter>,
     path: PathBuf,
-    is_operated: bool,
+    is_under_operator: bool,
 ) {
     let mut changes = Changes::new(path.clone(), MAX_FILE_BYTES, None);
     loop {
-        let rules = changes.wait().await;
-        let rules = rules
-            .and_then(|bytes| parse_rules(&bytes, is_operated).map_err(|error| error.to_string()));
+        let rules = changes.wait().await.and_then(|bytes| {
+            parse_rules(&bytes, is_under_operator).map_err(|error| error.to_string())
+        });
         let unusable = &shared.counters.limits_file_unusable;
         unusable.store(rules.is_err(), Ordering::Relaxed);
         match rules {
@@ -199,7 +215,7 @@ impl Interception for NodeBackend {
             return true;
         }
         let auth = &self.shared().published.load().auth;
-        let by = AuthInfo {
+        let user = AuthInfo {
             username: user.unwrap_or_default().to_owned(),
             revision: auth.revision(),
         };
@@ -208,7 +224,7 @@ impl Interception for NodeBackend {
         } else {
             state::Auth::check_read
         };
-        check(auth, &by, key, range_end).is_ok()
+        check(auth, &user, key, range_end).is_ok()
     }
 
     fn key_count_at_most(&self, key: &[u8], range_end: &[u8]) -> u64 {

@@ -24,19 +24,22 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{backend::NodeBackend, shared::Shared};
+use super::{
+    backend::NodeBackend,
+    shared::{Shared, min_lease_ttl},
+};
 
 /// How often the applied index is recorded with the time while nothing is written. Idle readers get a response equally
 /// often.
-const NOTE_EVERY: Duration = Duration::from_secs(1);
+const IDLE_RECORD_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two records. A new entry is recorded as soon as this allows.
-const MIN_NOTE_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_RECORD_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of stored moments: at least 13 hours on a cluster that writes continuously.
 const MAX_MOMENTS: usize = 1 << 16;
 /// Maximum number of consecutive entries without data before which a stream begins. Each election adds one.
 const MAX_EMPTY_ENTRIES: u64 = 64;
 /// Bytes of entries in one response, unless a single entry is longer.
-const PIECE_BYTES: usize = 1 << 20;
+const RESPONSE_BYTES: usize = 1 << 20;
 /// Maximum number of queued responses for each reader.
 const MAX_QUEUED_RESPONSES: usize = 1;
 /// Maximum number of concurrent readers.
@@ -46,7 +49,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A reader that has caught up gets the next entries together, after this delay. One WAL read and one message for each
 /// batch would slow the member down.
-const GATHER: Duration = Duration::from_millis(50);
+const BATCH_DELAY: Duration = Duration::from_millis(50);
 
 type Responses = mpsc::Receiver<Result<FollowResponse, JournalError>>;
 
@@ -99,9 +102,12 @@ impl Journal {
     fn moments(&self, from: u64, to: u64) -> Vec<Moment> {
         let moments = self.moments.lock();
         let first = moments.partition_point(|moment| moment.index <= from);
-        let moments = moments.iter().skip(first.saturating_sub(1));
-        let moments = moments.take_while(|moment| moment.index <= to);
-        moments.copied().collect()
+        moments
+            .iter()
+            .skip(first.saturating_sub(1))
+            .take_while(|moment| moment.index <= to)
+            .copied()
+            .collect()
     }
 }
 
@@ -110,11 +116,11 @@ impl Journal {
 pub(crate) async fn record_times(shared: Arc<Shared>) {
     let backend = NodeBackend::new(Arc::clone(&shared));
     loop {
-        let noted = record_confirmed_time(&shared, &backend).await;
-        sleep(MIN_NOTE_INTERVAL).await;
-        if let Some(index) = noted {
+        let recorded = record_confirmed_time(&shared, &backend).await;
+        sleep(MIN_RECORD_INTERVAL).await;
+        if let Some(index) = recorded {
             let next = shared.wait_applied(index + 1);
-            let _ = timeout(NOTE_EVERY - MIN_NOTE_INTERVAL, next).await;
+            let _ = timeout(IDLE_RECORD_INTERVAL - MIN_RECORD_INTERVAL, next).await;
         }
     }
 }
@@ -127,16 +133,20 @@ async fn record_confirmed_time(shared: &Shared, backend: &NodeBackend) -> Option
     if shared.leader() == 0 || term != shared.raft.term.load(Ordering::Acquire) {
         return None;
     }
-    let (began, limit) = (shared.now(), shared.settings.election);
+    let began = shared.now();
+    let limit = shared.settings.election_timeout;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
-    let confirmed = timeout(limit, backend.wait_linearizable()).await;
-    confirmed.ok()?.ok()?;
+    timeout(limit, backend.wait_linearizable())
+        .await
+        .ok()?
+        .ok()?;
     let published = shared.published.load();
     // After a pause, the state has entries from long after the time.
     if shared.now().saturating_sub(began) > limit {
         return None;
     }
-    let (index, revision) = (published.applied.index, published.view.revision());
+    let index = published.applied.index;
+    let revision = published.view.revision();
     let now = now.as_millis() as i64;
     shared.journal.record_time(index, revision, now);
     Some(index)
@@ -150,9 +160,9 @@ pub(crate) async fn stream_entries(
     shared: &Arc<Shared>,
     after: Option<Position>,
 ) -> Result<Responses, JournalError> {
-    let readers = Arc::clone(&shared.journal.readers);
-    let turn = readers.try_acquire_owned();
-    let turn = turn.map_err(|_| JournalError::Busy(MAX_READERS))?;
+    let permit = Arc::clone(&shared.journal.readers)
+        .try_acquire_owned()
+        .map_err(|_| JournalError::Busy(MAX_READERS))?;
     let after = match after {
         Some(after) => check_position(shared, after).await?,
         None => find_anchor(shared).await?,
@@ -160,9 +170,9 @@ pub(crate) async fn stream_entries(
     let (responses, receiver) = mpsc::channel(MAX_QUEUED_RESPONSES);
     let shared = Arc::clone(shared);
     tokio::spawn(async move {
-        if let Err(ended) = serve(&shared, after, &responses, turn).await {
+        if let Err(error) = serve(&shared, after, &responses, permit).await {
             // Fails only if the reader has disconnected.
-            let _ = responses.send(Err(ended)).await;
+            let _ = responses.send(Err(error)).await;
         }
     });
     Ok(receiver)
@@ -215,7 +225,7 @@ async fn read(shared: &Arc<Shared>, from: u64, to: u64) -> Result<Vec<Entry>, Jo
     loop {
         let log = shared.log.clone();
         let read = spawn_blocking(move || {
-            let entries = log.read(from, to, PIECE_BYTES)?;
+            let entries = log.read(from, to, RESPONSE_BYTES)?;
             Ok(entries.into_iter().map(redact_login).collect())
         });
         match read.await {
@@ -235,16 +245,17 @@ async fn serve(
     shared: &Arc<Shared>,
     after: Position,
     responses: &mpsc::Sender<Result<FollowResponse, JournalError>>,
-    _turn: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 ) -> Result<(), JournalError> {
     let settings = &shared.settings;
     let mut opened = Some(Opened {
         after: Some(after),
         cluster_id: settings.cluster_id,
         member_id: settings.member_id,
-        min_lease_ttl: super::min_lease_ttl(settings.election),
+        min_lease_ttl: min_lease_ttl(settings.election_timeout),
         server_version: version::SERVER.to_string(),
     });
+
     let mut last = after.index;
     // The index of the last moment sent. That moment may have been extended since.
     let mut last_moment = after.index;
@@ -252,15 +263,16 @@ async fn serve(
         if opened.is_none() {
             // The time of the last entry follows soon.
             let wait = if last_moment < last {
-                MIN_NOTE_INTERVAL
+                MIN_RECORD_INTERVAL
             } else {
-                NOTE_EVERY
+                IDLE_RECORD_INTERVAL
             };
             tokio::select! {
                 _ = timeout(wait, shared.wait_applied(last + 1)) => {}
                 () = responses.closed() => return Ok(()),
             }
         }
+
         let applied = shared.applied.load(Ordering::Acquire);
         let entries = if applied > last {
             read(shared, last + 1, applied + 1).await?
@@ -272,6 +284,7 @@ async fn serve(
             None if applied > last => return Err(JournalError::Gone(shared.log.first_index())),
             None => {}
         }
+
         let moments = shared.journal.moments(last_moment, last);
         last_moment = moments.last().map_or(last_moment, |moment| moment.index);
         let response = FollowResponse {
@@ -282,8 +295,9 @@ async fn serve(
         if responses.send(Ok(response)).await.is_err() {
             return Ok(());
         }
+
         if last >= applied {
-            sleep(GATHER).await;
+            sleep(BATCH_DELAY).await;
         }
     }
 }
@@ -293,15 +307,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_spans() {
+    fn times_of_one_index_form_a_span() {
         let journal = Journal::default();
         for (index, now) in [(5, 10), (5, 11), (8, 12), (8, 11), (9, 13)] {
             journal.record_time(index, index as i64, now);
         }
+        // The index, first time and last time of each moment.
         let spans = |from, to| {
-            let moments = journal.moments(from, to).into_iter();
-            let spans = moments.map(|moment| (moment.index, moment.since, moment.until));
-            spans.collect::<Vec<_>>()
+            journal
+                .moments(from, to)
+                .into_iter()
+                .map(|moment| (moment.index, moment.since, moment.until))
+                .collect::<Vec<_>>()
         };
         assert_eq!(spans(0, 100), [(5, 10, 11), (8, 12, 12), (9, 13, 13)]);
         // The state at entry 7 has the time of the last moment before it.
@@ -318,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn old_moments_are_thinned_before_they_are_dropped() {
+    fn old_moments_are_thinned_before_dropping() {
         for (step, is_first_kept) in [(100, true), (1000, false)] {
             let journal = Journal::default();
             for index in 0..2 * MAX_MOMENTS as u64 {
@@ -330,7 +347,7 @@ mod tests {
             assert!(
                 moments
                     .windows(2)
-                    .all(|of| of[1].since - of[0].until <= 1000)
+                    .all(|pair| pair[1].since - pair[0].until <= 1000)
             );
         }
     }

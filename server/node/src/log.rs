@@ -33,6 +33,7 @@ pub(crate) fn write(
     let state = append.hard_state.as_ref();
     let mut wal = wal.lock();
     let before = wal.appended_bytes();
+
     if let Some(snapshot) = &append.snapshot {
         let mark = SnapshotMark {
             index: snapshot.index.unwrap_or_default(),
@@ -44,10 +45,12 @@ pub(crate) fn write(
         wal.restart_at(mark, members, &hard_state)?;
         failpoint::RAFT_AFTER_SAVE_SNAP.hit();
     }
+
     failpoint::RAFT_BEFORE_SAVE.hit();
     wal.append(&append.entries, state, false)?;
     let write = began.elapsed();
     let bytes = wal.appended_bytes() - before;
+
     let sync = if append.must_sync {
         // An empty append syncs all earlier ones.
         wal.append(&[], None, true)?;
@@ -55,6 +58,7 @@ pub(crate) fn write(
     } else {
         None
     };
+
     if let Some(took) = sync {
         failpoint::RAFT_AFTER_SAVE.hit();
         if took > SLOW_SYNC {
@@ -73,30 +77,35 @@ pub(crate) fn run(
     outbox: &Outbox,
 ) {
     while let Ok(first) = appends.recv() {
-        let mut gathered = vec![first];
-        while gathered.len() < MAX_BATCH_APPENDS {
+        let mut batch = vec![first];
+        while batch.len() < MAX_BATCH_APPENDS {
             match appends.try_recv() {
-                Ok(append) => gathered.push(append),
+                Ok(append) => batch.push(append),
                 Err(_) => break,
             }
         }
+
         // One sync, with the last write, makes all before it durable too.
-        let sync = gathered.iter().any(|append| append.must_sync);
-        let last = gathered.len() - 1;
-        for (position, append) in gathered.iter_mut().enumerate() {
+        let sync = batch.iter().any(|append| append.must_sync);
+        let last = batch.len() - 1;
+        for (position, append) in batch.iter_mut().enumerate() {
             append.must_sync = sync && position == last;
             if let Err(error) = write(wal, shared, append) {
                 shared.fail_node(error);
                 return;
             }
         }
-        let number = gathered[last].number;
+
+        let number = batch[last].number;
         // Notify raft first: a response to these messages may arrive at once.
         let persisted = RaftInput::Persisted(number);
         if shared.to_raft.run_or_send(persisted).is_err() {
             return;
         }
-        let messages: Vec<_> = gathered.into_iter().flat_map(|a| a.then_send).collect();
+        let messages: Vec<_> = batch
+            .into_iter()
+            .flat_map(|append| append.then_send)
+            .collect();
         if !messages.is_empty() {
             failpoint::RAFT_BEFORE_FOLLOWER_SEND.hit();
             outbox(messages);
@@ -144,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_that_were_cut_off_since_are_none() {
+    fn fetch_of_overwritten_entries_is_empty() {
         let entry = |index, term| Entry {
             index: Some(index),
             term: Some(term),

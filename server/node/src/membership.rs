@@ -27,40 +27,40 @@ type ChangeResult = Result<Arc<Members>, Error>;
 /// Adds a member that is known by its URLs only.
 pub(crate) async fn add(
     shared: &Shared,
-    r: MemberAddRequest,
+    request: MemberAddRequest,
 ) -> Result<(MemberProto, Vec<MemberProto>), Error> {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
     let seconds = since_epoch.unwrap_or_default().as_secs() as i64;
     // etcd makes the ID of an added member from its URLs and the time, without the token.
     let member = Member {
-        id: ids::member_id(&r.peer_ur_ls, "", Some(seconds)),
-        peer_urls: r.peer_ur_ls,
-        is_learner: r.is_learner,
+        id: ids::member_id(&request.peer_ur_ls, "", Some(seconds)),
+        peer_urls: request.peer_ur_ls,
+        is_learner: request.is_learner,
         ..Member::default()
     };
     let change = members::add(shared.next_id(), &member);
-    let members = configure(shared, change).await?;
+    let members = propose_change(shared, change).await?;
     Ok((member.to_proto(), members.to_proto()))
 }
 
 /// Removes a member.
 pub(crate) async fn remove(shared: &Shared, id: u64) -> Result<Vec<MemberProto>, Error> {
     let change = members::remove(shared.next_id(), id);
-    Ok(configure(shared, change).await?.to_proto())
+    Ok(propose_change(shared, change).await?.to_proto())
 }
 
 /// Changes a member's peer URLs.
 pub(crate) async fn update(
     shared: &Shared,
-    r: MemberUpdateRequest,
+    request: MemberUpdateRequest,
 ) -> Result<Vec<MemberProto>, Error> {
     let member = Member {
-        id: r.id,
-        peer_urls: r.peer_ur_ls,
+        id: request.id,
+        peer_urls: request.peer_ur_ls,
         ..Member::default()
     };
     let change = members::update(shared.next_id(), &member);
-    Ok(configure(shared, change).await?.to_proto())
+    Ok(propose_change(shared, change).await?.to_proto())
 }
 
 /// Promotes a learner that has nearly all of the log. A follower forwards the request to the leader, with the caller's
@@ -82,22 +82,24 @@ pub(crate) async fn promote(
         }
         return promoted;
     }
-    let known = {
+
+    let is_learner = {
         let members = &shared.published.load().members;
         members.get(id).map(|member| member.is_learner)
     };
-    match known {
+    match is_learner {
         None => return Err(Error::MemberNotFound),
         Some(false) => return Err(Error::MemberNotLearner),
         Some(true) => {}
     }
-    let promoted = promote_here(shared, id).await;
+
+    let promoted = promote_as_leader(shared, id).await;
     let counters = &shared.counters;
     match &promoted {
         Ok(_) => {
             counters.promotions.fetch_add(1, Ordering::Relaxed);
         }
-        Err(error) => counters.promotion_failed(*error),
+        Err(error) => counters.count_failed_promotion(*error),
     }
     promoted
 }
@@ -117,24 +119,26 @@ async fn is_oidc_token_at_etcd(shared: &Shared, token: Option<&str>) -> bool {
     probe.is_some_and(|probe| probe.engine_format.is_none())
 }
 
-async fn promote_here(shared: &Shared, id: u64) -> Result<Vec<MemberProto>, Error> {
-    if !is_ready(shared, id).await? {
+async fn promote_as_leader(shared: &Shared, id: u64) -> Result<Vec<MemberProto>, Error> {
+    if !is_learner_ready(shared, id).await? {
         return Err(Error::LearnerNotReady);
     }
     let change = members::promote(shared.next_id(), id);
-    Ok(configure(shared, change).await?.to_proto())
+    Ok(propose_change(shared, change).await?.to_proto())
 }
 
-async fn is_ready(shared: &Shared, id: u64) -> Result<bool, Error> {
-    let (asker, status) = oneshot::channel();
-    shared.to_raft.send(RaftInput::Status(asker))?;
+async fn is_learner_ready(shared: &Shared, id: u64) -> Result<bool, Error> {
+    let (sender, status) = oneshot::channel();
+    shared.to_raft.send(RaftInput::Status(sender))?;
     let status = status.await.map_err(|_| Error::Stopped)?;
     let matched = |id| {
-        let mut peers = status.peers.iter();
-        peers.find(|peer| peer.id == id).map(|peer| peer.matched)
+        status
+            .peers
+            .iter()
+            .find(|peer| peer.id == id)
+            .map(|peer| peer.matched)
     };
-    let (leader, learner) = (matched(status.id), matched(id));
-    Ok(match (leader, learner) {
+    Ok(match (matched(status.id), matched(id)) {
         (Some(leader), Some(learner)) => learner * 100 >= leader * READY_PERCENT,
         _ => false,
     })
@@ -152,7 +156,8 @@ pub(crate) fn check_strict_reconfig(shared: &Shared, change: &ConfChange) -> Res
     if !shared.settings.strict_reconfig {
         return Ok(());
     }
-    let (started, heard) = {
+
+    let (enough_started, enough_connected) = {
         let members = &shared.published.load().members;
         match &change {
             // As in etcd, the active quorum is checked for a learner too.
@@ -170,7 +175,8 @@ pub(crate) fn check_strict_reconfig(shared: &Shared, change: &ConfChange) -> Res
             MemberChange::Update(_) => (true, true),
         }
     };
-    let refusal = match (started, heard) {
+
+    let refusal = match (enough_started, enough_connected) {
         (true, true) => return Ok(()),
         (false, _) => Error::MemberNotEnoughStarted,
         (true, false) => Error::Unhealthy,
@@ -202,7 +208,7 @@ fn log_rejected(shared: &Shared, change: &MemberChange, refusal: Error) {
 }
 
 /// Proposes a change and waits until it is applied.
-async fn configure(shared: &Shared, change: ConfChange) -> ChangeResult {
+async fn propose_change(shared: &Shared, change: ConfChange) -> ChangeResult {
     if change.node_id == Some(0) {
         return Err(Error::MemberNotFound);
     }
@@ -213,10 +219,11 @@ async fn configure(shared: &Shared, change: ConfChange) -> ChangeResult {
         );
         return Err(Error::MemberBadUrls);
     }
+
     let id = change.id.unwrap_or_default();
     let began = shared.now();
     let limit = shared.settings.request_timeout();
-    let waiting = shared.wait_for(id);
+    let waiter = shared.wait_for(id);
     let input = RaftInput::ConfChange {
         change,
         deadline: Instant::now() + limit,
@@ -224,10 +231,11 @@ async fn configure(shared: &Shared, change: ConfChange) -> ChangeResult {
     if shared.to_raft.send(input).is_err() {
         return Err(Error::Stopped);
     }
-    match timeout(limit, waiting.wait_for_reply()).await {
+
+    match timeout(limit, waiter.wait_for_reply()).await {
         Ok(Ok(Reply::Members(members))) => Ok(members),
         Ok(Ok(_)) => Err(Error::Stopped),
         Ok(Err(refused)) => Err(refused),
-        Err(_) => Err(shared.timeout_since(began)),
+        Err(_) => Err(shared.timeout_error(began)),
     }
 }

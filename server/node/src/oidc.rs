@@ -65,27 +65,30 @@ impl NodeBackend {
     pub(super) async fn authenticate_by_token(
         &self,
         verifier: &Verifier,
-        r: AuthenticateRequest,
+        request: AuthenticateRequest,
     ) -> Result<AuthReply, Error> {
-        let user = self.oidc_user(verifier, &r.password).await;
-        let user = user.and_then(|user| {
-            if user.username == r.name {
-                return Ok(user);
-            }
-            let own = user.username;
-            let problem = format!("it was sent as the password of another user: log in as {own:?}");
-            Err(Reason::User.because(problem))
-        });
-        let user = user.map_err(|refusal| {
-            verifier.report(&r.password, &refusal);
-            Error::AuthFailed
-        })?;
+        let user = self
+            .oidc_user(verifier, &request.password)
+            .await
+            .and_then(|user| {
+                if user.username == request.name {
+                    return Ok(user);
+                }
+                let own = user.username;
+                let problem =
+                    format!("it was sent as the password of another user: log in as {own:?}");
+                Err(Reason::User.because(problem))
+            })
+            .map_err(|refusal| {
+                verifier.report(&request.password, &refusal);
+                Error::AuthFailed
+            })?;
         let response = AuthenticateResponse {
             header: Some(ResponseHeader {
                 revision: self.shared().published.load().view.revision(),
                 ..ResponseHeader::default()
             }),
-            token: r.password,
+            token: request.password,
         };
         Ok(AuthReply::Authenticated(response, user.revision))
     }
@@ -101,17 +104,20 @@ pub(super) fn write_metrics(verifier: Option<&Arc<Verifier>>, text: &mut Text) {
         "OIDC tokens that passed a full check. A cached token needs none.",
         status.verified as f64,
     );
+
     let refused = "cairn_oidc_tokens_refused_total";
     text.family(refused, "counter", "Failed checks of OIDC tokens.");
     for (reason, count) in status.refused {
         let label = format!("reason=\"{}\"", reason.label());
         text.value(refused, &label, count as f64);
     }
+
     text.gauge(
         "cairn_oidc_reload_failing",
         "Whether the OIDC file that is there now cannot be used. 1 if so, 0 otherwise.",
         f64::from(u8::from(status.is_reload_failing)),
     );
+
     let mut by_issuer = |name, kind, help, value: fn(&IssuerStatus) -> f64| {
         text.family(name, kind, help);
         for issuer in &status.issuers {

@@ -20,12 +20,12 @@ use engine::RocksEngine;
 use process::{files, format_error};
 use prost::Message;
 use proto::raftpb::{Entry, EntryType, HardState};
-use state::{Applied, Machine, Member, members};
+use state::{Applied, Machine, Member, Members, members};
 use tracing::{info, warn};
 use wal::{Metadata, OsVfs, SnapshotMark, Vfs, Wal};
 
 use super::{
-    bootstrap::Founding,
+    bootstrap::InitialCluster,
     force_new_cluster::{self, LocalState},
     takeover,
 };
@@ -33,13 +33,13 @@ use super::{
 /// Suffix of data that is kept but no longer used.
 const SUPERSEDED: &str = "superseded";
 /// Advice for data with missing parts.
-const REPLACE: &str = "Put the data back as it was, or remove this member from the cluster, \
+const REPLACE_ADVICE: &str = "Put the data back as it was, or remove this member from the cluster, \
                        delete its data directory and add it again";
 /// The term of the bootstrap entries.
-pub(super) const FOUNDING_TERM: u64 = 1;
+pub(super) const BOOTSTRAP_TERM: u64 = 1;
 
-/// A node's parts before it runs.
-pub(crate) struct NodeParts {
+/// The opened contents of a data directory.
+pub(crate) struct MemberData {
     pub metadata: Metadata,
     /// The initial peers. Later changes come from the log.
     pub members: Vec<Member>,
@@ -67,6 +67,14 @@ pub(crate) struct Leftovers {
 }
 
 impl Leftovers {
+    fn find(paths: &DataPaths, applied: u64) -> Self {
+        Self {
+            database: Some(paths.database()).filter(|database| database.exists()),
+            snapshots: paths.snapshot_folder(),
+            applied,
+        }
+    }
+
     /// Renames etcd's database, so that no etcd starts on the stale state. Deletes received snapshots that are
     /// installed.
     ///
@@ -88,118 +96,188 @@ pub(crate) async fn open(
     config: &Config,
     min_lease_ttl: i64,
     client: &peer::Client,
-) -> anyhow::Result<NodeParts> {
+) -> anyhow::Result<MemberData> {
     let vfs = Arc::new(if config.unsafe_no_fsync {
         OsVfs::without_sync()
     } else {
         OsVfs::new()
     });
-    let places = DataPaths::of(config);
-    let (folder, log) = (&places.folder, &places.log);
-    for folder in [&config.data_dir, folder, &places.snapshot_folder()] {
+    let paths = DataPaths::of(config);
+    for folder in [&config.data_dir, &paths.folder, &paths.snapshot_folder()] {
         files::warn_of_access(folder);
     }
     // Check first, because opening the WAL changes it.
-    engine::check(&places.engine()).context("could not open the engine")?;
-    let mut founding = None;
+    engine::check(&paths.engine()).context("could not open the engine")?;
     // Fails if an etcd runs on this directory: it locks its database and its WAL.
-    let mut left = left_by_etcd(&places)?;
-    let mut old = None;
-    if has_log(&vfs, log)? {
-        let applied = left.as_ref().map(|left| left.applied);
-        old = takeover::inspect(config, &places, applied, client).await?;
+    let mut etcd_db = find_etcd_state(&paths)?;
+
+    // Inspect an existing WAL, or create one.
+    let mut initial_cluster = None;
+    let mut old_member = None;
+    if has_log(&vfs, &paths.log)? {
+        let applied = etcd_db.as_ref().map(|etcd_db| etcd_db.applied);
+        old_member = takeover::inspect(config, &paths, applied, client).await?;
     } else {
-        let new = Founding::find(config, client).await?;
-        make_private(&config.data_dir)?;
-        vfs.create_dir(folder)
-            .with_context(|| format!("could not make {}", folder.display()))?;
-        create_log(config, &vfs, &places, left.as_ref(), new.metadata())?;
-        failpoint::BOOT_AFTER_CREATE_LOG.hit();
-        founding = Some(new);
+        initial_cluster =
+            Some(create_member(config, &vfs, &paths, etcd_db.as_ref(), client).await?);
     }
+
     // Open the WAL at its newest snapshot record. That is the start, if the state for it exists. An interrupted
     // conversion may have added a record that is newer than the database.
-    let at_most = old.as_ref().map_or(u64::MAX, |old| old.applied);
-    let (mut wal, mut recovered) = open_log(config, &vfs, log, at_most)?;
+    let max_snapshot_index = old_member.as_ref().map_or(u64::MAX, |old| old.applied);
+    let (mut wal, mut recovered) = open_log(config, &vfs, &paths.log, max_snapshot_index)?;
     if let Some(repair) = &recovered.repair {
         warn!(segment = %repair.segment.display(), copy = %repair.copy.display(),
             "cut a torn tail off the log; nothing in it was acknowledged");
     }
-    if is_unfounded(config, &wal, &recovered) {
-        let new = match founding {
-            Some(new) => new,
-            None => Founding::find(config, client).await?,
+    if needs_bootstrap(config, &wal, &recovered) {
+        let cluster = match initial_cluster {
+            Some(cluster) => cluster,
+            None => InitialCluster::find(config, client).await?,
         };
-        write_bootstrap_entries(config, log, &new, &mut wal, &mut recovered)?;
-        founding = Some(new);
+        write_bootstrap_entries(config, &paths.log, &cluster, &mut wal, &mut recovered)?;
+        initial_cluster = Some(cluster);
     }
+
+    // The engine's folder belongs to the member that the WAL names.
     let metadata = recovered.metadata;
     let owner = owner(&metadata);
-    engine::record_owner(&places.engine(), &owner).context("could not open the engine")?;
+    engine::record_owner(&paths.engine(), &owner).context("could not open the engine")?;
     failpoint::BOOT_AFTER_CLAIM.hit();
+
+    // Convert the data of an etcd before 3.6. That adds a snapshot record, at which the WAL is reopened.
     let options = state::Options {
         member_id: metadata.node_id,
         quota_bytes: config.quota_bytes,
         max_learners: config.max_learners,
         min_lease_ttl,
     };
-    if let Some(old) = old {
-        old.convert(config, &places, options, &mut wal)?;
+    if let Some(old_member) = old_member {
+        old_member.convert(config, &paths, options, &mut wal)?;
         drop(wal);
-        (wal, recovered) = open_log(config, &vfs, log, u64::MAX)?;
-        left = None;
+        (wal, recovered) = open_log(config, &vfs, &paths.log, u64::MAX)?;
+        etcd_db = None;
     }
-    if let Some(left) = &mut left {
-        left.is_of_other_log = is_of_other_log(&vfs, &places, &wal, left.applied)?;
+
+    // Load the newest state, and make the WAL continue it.
+    if let Some(etcd_db) = &mut etcd_db {
+        etcd_db.is_of_other_log = is_of_other_log(&vfs, &paths, &wal, etcd_db.applied)?;
     }
-    let engine = Arc::new(newest_state(&places, &owner, left.as_ref(), &recovered)?);
+    let engine = Arc::new(open_newest_state(
+        &paths,
+        &owner,
+        etcd_db.as_ref(),
+        &recovered,
+    )?);
     datadir::complete_state(&engine, options, |index| wal.reader().term(index))?;
     let machine = Machine::open(Arc::clone(&engine), options)?;
     let applied = machine.published().applied.index;
-    let opened = (wal, recovered);
-    let end_of_etcd = left.as_ref().map(|left| left.applied.index);
-    let (mut wal, mut recovered) =
-        align_log_with_state(config, &vfs, &places, &machine, end_of_etcd, opened)?;
-    takeover::check_imported_members(&places, &wal, recovered.start.mark, &machine.published())?;
-    let mut alone_from = 0;
+    let etcd_applied = etcd_db.as_ref().map(|etcd_db| etcd_db.applied.index);
+    let (mut wal, mut recovered) = align_log_with_state(
+        config,
+        &vfs,
+        &paths,
+        &machine,
+        etcd_applied,
+        (wal, recovered),
+    )?;
+    takeover::check_imported_members(&paths, &wal, recovered.start.mark, &machine.published())?;
+
     // A cluster that was bootstrapped in this start has nothing to recover from.
-    if config.force_new_cluster && founding.is_none() {
-        let left = LocalState {
-            own: Member {
-                id: metadata.node_id,
-                peer_urls: config.advertise_peer.clone(),
-                ..Member::default()
-            },
-            removed: machine.published().members.is_removed(metadata.node_id),
-            conf_state: &machine.conf_state(),
-            applied,
-            hard_state: raise_to_log_term(
-                recovered.hard_state,
-                wal.reader().term(wal.last_index()).unwrap_or_default(),
-            ),
-            keeps_all: config.guard.is_some(),
-        };
-        if force_new_cluster::restart_alone(&mut wal, &left)? {
+    let mut alone_from = 0;
+    if config.force_new_cluster && initial_cluster.is_none() {
+        if remove_other_members(config, metadata.node_id, &machine, &mut wal, &recovered)? {
             drop(wal);
-            (wal, recovered) = open_log(config, &vfs, log, applied)?;
+            (wal, recovered) = open_log(config, &vfs, &paths.log, applied)?;
         }
         alone_from = recovered.hard_state.commit();
     }
+
     let boot = read_boot_state(&wal, &machine, recovered, applied)?;
     let published = machine.published();
+    check_has_members(&paths, applied, &published.members)?;
+    Ok(MemberData {
+        metadata,
+        members: find_peers(config, client, &published.members, initial_cluster).await,
+        wal,
+        engine,
+        engines: paths.engines(),
+        snapshot_folder: paths.snapshot_folder(),
+        machine,
+        boot,
+        alone_from,
+        leftovers: Leftovers::find(&paths, applied),
+    })
+}
+
+/// Finds the IDs of a member without a WAL, and creates its folders and an empty WAL.
+async fn create_member(
+    config: &Config,
+    vfs: &Arc<OsVfs>,
+    paths: &DataPaths,
+    etcd_db: Option<&EtcdState>,
+    client: &peer::Client,
+) -> anyhow::Result<InitialCluster> {
+    let cluster = InitialCluster::find(config, client).await?;
+    make_private(&config.data_dir)?;
+    vfs.create_dir(&paths.folder)
+        .with_context(|| format!("could not make {}", paths.folder.display()))?;
+    create_log(config, vfs, paths, etcd_db, cluster.metadata())?;
+    failpoint::BOOT_AFTER_CREATE_LOG.hit();
+    Ok(cluster)
+}
+
+fn check_has_members(paths: &DataPaths, applied: u64, members: &Members) -> anyhow::Result<()> {
     ensure!(
-        applied == 0 || !published.members.is_empty(),
+        applied == 0 || !members.is_empty(),
         "the state in {} has no members: an etcd before 3.6 keeps them elsewhere; upgrade it to \
          3.6 first, and let it run once",
-        folder.display()
+        paths.folder.display()
     );
-    let members = match (published.members.is_empty(), founding) {
-        (false, _) => published.members.iter().cloned().collect(),
-        (true, Some(founding)) => founding.members,
+    Ok(())
+}
+
+/// Executes `--force-new-cluster`. Returns whether the WAL changed, and must be reopened.
+fn remove_other_members(
+    config: &Config,
+    member_id: u64,
+    machine: &Machine<RocksEngine>,
+    wal: &mut Wal<OsVfs>,
+    recovered: &wal::Recovered,
+) -> anyhow::Result<bool> {
+    let published = machine.published();
+    let last_term = wal.reader().term(wal.last_index()).unwrap_or_default();
+    let local = LocalState {
+        own: Member {
+            id: member_id,
+            peer_urls: config.advertise_peer.clone(),
+            ..Member::default()
+        },
+        is_removed: published.members.is_removed(member_id),
+        conf_state: &machine.conf_state(),
+        applied: published.applied.index,
+        hard_state: raise_to_log_term(recovered.hard_state, last_term),
+        keeps_uncommitted: config.guard.is_some(),
+    };
+    force_new_cluster::restart_alone(wal, &local)
+}
+
+/// The members to connect to at the start: those in the state, or the initial ones while the state has none.
+async fn find_peers(
+    config: &Config,
+    client: &peer::Client,
+    stored: &Members,
+    initial_cluster: Option<InitialCluster>,
+) -> Vec<Member> {
+    if !stored.is_empty() {
+        return stored.iter().cloned().collect();
+    }
+    match initial_cluster {
+        Some(cluster) => cluster.members,
         // No entry of the joined cluster's log is applied yet, so only its members know their IDs. If none responds,
         // they still reach this member by its URLs.
-        (true, None) if config.join => match Founding::join(config, client).await {
-            Ok(founding) => founding.members,
+        None if config.join => match InitialCluster::join(config, client).await {
+            Ok(cluster) => cluster.members,
             Err(error) => {
                 warn!(
                     error = format_error(&error),
@@ -208,60 +286,47 @@ pub(crate) async fn open(
                 Vec::new()
             }
         },
-        (true, None) => Founding::of(config).members,
-    };
-    Ok(NodeParts {
-        metadata,
-        members,
-        wal,
-        engine,
-        engines: places.engines(),
-        snapshot_folder: places.snapshot_folder(),
-        machine,
-        boot,
-        alone_from,
-        leftovers: Leftovers {
-            database: Some(places.database()).filter(|database| database.exists()),
-            snapshots: places.snapshot_folder(),
-            applied,
-        },
-    })
+        None => InitialCluster::from_config(config).members,
+    }
 }
 
 /// Makes the WAL continue the state of `machine`, and reopens it if needed. It was opened at its newest snapshot
-/// record. `end_of_etcd` is the last entry in the database that etcd left.
+/// record. `etcd_applied` is the last entry in the database that etcd left.
 fn align_log_with_state(
     config: &Config,
     vfs: &Arc<OsVfs>,
-    places: &DataPaths,
+    paths: &DataPaths,
     machine: &Machine<RocksEngine>,
-    end_of_etcd: Option<u64>,
+    etcd_applied: Option<u64>,
     (mut wal, mut recovered): (Wal<OsVfs>, wal::Recovered),
 ) -> anyhow::Result<(Wal<OsVfs>, wal::Recovered)> {
-    let (log, applied) = (&places.log, machine.published().applied.index);
+    let log = &paths.log;
+    let applied = machine.published().applied.index;
     if applied < recovered.start.mark.index {
         // That snapshot was never installed. The WAL may reach further back.
         drop(wal);
         (wal, recovered) = open_log(config, vfs, log, applied).with_context(|| {
             Damaged(format!(
                 "the engine in {} ends at entry {applied}, and the log begins behind it: parts of \
-                 this member's data are missing. {REPLACE}",
-                places.engine().display()
+                 this member's data are missing. {REPLACE_ADVICE}",
+                paths.engine().display()
             ))
         })?;
     }
-    if applied > wal.last_index() && end_of_etcd == Some(applied) {
-        restart_log_after_state(&mut wal, places, machine, recovered.hard_state)?;
+
+    if applied > wal.last_index() && etcd_applied == Some(applied) {
+        restart_log_after_state(&mut wal, paths, machine, recovered.hard_state)?;
         drop(wal);
         (wal, recovered) = open_log(config, vfs, log, applied)?;
     }
+
     let last = wal.last_index();
     ensure!(
         applied <= last,
         Damaged(format!(
             "the engine in {} holds entry {applied}, but the log in {} ends at {last}: parts of \
-             the log are missing. {REPLACE}",
-            places.engine().display(),
+             the log are missing. {REPLACE_ADVICE}",
+            paths.engine().display(),
             log.display()
         ))
     );
@@ -275,7 +340,7 @@ fn align_log_with_state(
 /// it may have to if this start fails.
 fn restart_log_after_state(
     wal: &mut Wal<OsVfs>,
-    places: &DataPaths,
+    paths: &DataPaths,
     machine: &Machine<RocksEngine>,
     hard_state: HardState,
 ) -> anyhow::Result<()> {
@@ -286,17 +351,18 @@ fn restart_log_after_state(
         "last-index" = wal.last_index(),
         "etcd stopped before its log had all applied entries; restarting the log after the applied index"
     );
+
     let mark = SnapshotMark { index, term };
     // Write the file before the WAL record: etcd needs a file for each record, but no record for each file.
-    datadir::write_snap(&published, &places.snapshot_folder())?;
-    sync_folder(&places.snapshot_folder())?;
+    datadir::write_snap(&published, &paths.snapshot_folder())?;
+    sync_folder(&paths.snapshot_folder())?;
     let hard_state = raise_to_log_term(hard_state, term);
     wal.restart_at(mark, machine.conf_state(), &hard_state)
         .context("could not restart the log after the applied index")
 }
 
 /// The state in the database that an etcd left.
-struct LeftByEtcd {
+struct EtcdState {
     file: PathBuf,
     applied: Applied,
     /// Whether it belongs to another log than this member's.
@@ -308,13 +374,13 @@ struct LeftByEtcd {
 ///
 /// # Errors
 /// When an etcd runs on this directory, or the file is damaged and the member has no engine.
-fn left_by_etcd(places: &DataPaths) -> anyhow::Result<Option<LeftByEtcd>> {
-    let file = places.database();
+fn find_etcd_state(paths: &DataPaths) -> anyhow::Result<Option<EtcdState>> {
+    let file = paths.database();
     if !file.exists() {
         return Ok(None);
     }
     match database::inspect_etcd(&file)? {
-        database::EtcdDatabase::State(applied) => Ok(Some(LeftByEtcd {
+        database::EtcdDatabase::State(applied) => Ok(Some(EtcdState {
             file,
             applied,
             is_of_other_log: false,
@@ -324,7 +390,7 @@ fn left_by_etcd(places: &DataPaths) -> anyhow::Result<Option<LeftByEtcd>> {
             Ok(None)
         }
         // Everything that etcd acknowledged is in the WAL, and the start checks that the WAL continues the engine.
-        database::EtcdDatabase::Damaged(error) if places.engines().exists() => {
+        database::EtcdDatabase::Damaged(error) if paths.engines().exists() => {
             warn!(file = %file.display(), error = format_error(&error),
                 "ignoring a damaged database of etcd; this member has a state of its own");
             Ok(None)
@@ -336,71 +402,76 @@ fn left_by_etcd(places: &DataPaths) -> anyhow::Result<Option<LeftByEtcd>> {
 }
 
 /// Whether a state that ends with `applied` belongs to another log than this member's. An etcd that is started without
-/// the member's `--wal-dir` finds no log and founds a new cluster in the data directory.
+/// the member's `--wal-dir` finds no log and bootstraps a new cluster in the data directory.
 fn is_of_other_log(
     vfs: &OsVfs,
-    places: &DataPaths,
+    paths: &DataPaths,
     wal: &Wal<OsVfs>,
     applied: Applied,
 ) -> anyhow::Result<bool> {
-    let usual = places.folder.join(LOG);
+    let default_log = paths.folder.join(LOG);
     let differs = wal
         .reader()
         .term(applied.index)
         .is_some_and(|term| term != applied.term);
     // etcd before 3.5 does not store the term.
-    Ok((differs && applied.term > 0) || (usual != places.log && has_log(vfs, &usual)?))
+    Ok((differs && applied.term > 0) || (default_log != paths.log && has_log(vfs, &default_log)?))
 }
 
 /// Opens or builds the engine with the newest local state. The candidates are the member's own engine, the database
 /// that etcd left, and the received snapshot at which the WAL begins.
-fn newest_state(
-    places: &DataPaths,
+fn open_newest_state(
+    paths: &DataPaths,
     owner: &str,
-    left: Option<&LeftByEtcd>,
-    log: &wal::Recovered,
+    etcd_db: Option<&EtcdState>,
+    recovered: &wal::Recovered,
 ) -> anyhow::Result<RocksEngine> {
-    let engines = places.engines();
-    let own = if engines.exists() {
+    let engines = paths.engines();
+    let own_engine = if engines.exists() {
         let engine = engines.open()?;
         let applied = state::persisted(&engine)?.map_or(0, |state| state.applied.index);
         Some((engine, applied))
     } else {
         None
     };
-    let own_applied = own.as_ref().map_or(0, |(_, applied)| *applied);
+    let own_applied = own_engine.as_ref().map_or(0, |(_, applied)| *applied);
+
     // Ignoring it loses nothing if the log continues the engine.
-    let left = left.filter(|left| {
-        let is_needed = !left.is_of_other_log || own_applied < log.continues || own.is_none();
+    let etcd_db = etcd_db.filter(|etcd_db| {
+        let is_needed = !etcd_db.is_of_other_log || own_applied < recovered.continues || own_engine.is_none();
         if !is_needed {
-            warn!(file = %left.file.display(), "ignoring a database of etcd that belongs to another log");
+            warn!(file = %etcd_db.file.display(), "ignoring a database of etcd that belongs to another log");
         }
         is_needed
     });
-    let left_applied = left.map_or(0, |left| left.applied.index);
-    let folder = places.snapshot_folder();
+    let etcd_applied = etcd_db.map_or(0, |etcd_db| etcd_db.applied.index);
+
+    let folder = paths.snapshot_folder();
     let received = received::list_received(&folder)
         .with_context(|| format!("could not list {}", folder.display()))?
         .into_iter()
-        .find(|(index, _)| *index == log.start.mark.index);
-    match (own, received, left) {
-        (own, Some((index, file)), _) if index > own_applied.max(left_applied) => {
-            drop(own);
+        .find(|(index, _)| *index == recovered.start.mark.index);
+
+    match (own_engine, received, etcd_db) {
+        (own_engine, Some((index, file)), _) if index > own_applied.max(etcd_applied) => {
+            drop(own_engine);
             info!(index, file = %file.display(), "installing a snapshot that was received");
             let source = Source::open(&file)?;
-            if own_applied < log.continues {
+            if own_applied < recovered.continues {
                 engines.import_alone(&source)
             } else {
                 engines.import(&source)
             }
         }
-        (mut own, _, Some(left)) if left_applied > own_applied || own.is_none() => {
-            if own.take().is_some() {
-                rename_superseded(&places.engine())?;
-                engine::record_owner(&places.engine(), owner)?;
+        (mut own_engine, _, Some(etcd_db))
+            if etcd_applied > own_applied || own_engine.is_none() =>
+        {
+            if own_engine.take().is_some() {
+                rename_superseded(&paths.engine())?;
+                engine::record_owner(&paths.engine(), owner)?;
             }
-            info!(index = left_applied, file = %left.file.display(), "taking over a database of etcd");
-            engines.import(&Source::open(&left.file)?)
+            info!(index = etcd_applied, file = %etcd_db.file.display(), "taking over a database of etcd");
+            engines.import(&Source::open(&etcd_db.file)?)
         }
         (Some((engine, _)), ..) => Ok(engine),
         (None, ..) => engines.open(),
@@ -409,20 +480,20 @@ fn newest_state(
 
 /// Durably renames unused data to a free name, and keeps it.
 fn rename_superseded(path: &Path) -> anyhow::Result<()> {
-    let mut aside = path.with_extension(SUPERSEDED);
+    let mut new_path = path.with_extension(SUPERSEDED);
     for number in 2.. {
-        if !aside.exists() {
+        if !new_path.exists() {
             break;
         }
-        aside = path.with_extension(format!("{number}.{SUPERSEDED}"));
+        new_path = path.with_extension(format!("{number}.{SUPERSEDED}"));
     }
     let folder = path.parent().unwrap_or(path);
     failpoint::TAKEOVER_BEFORE_ASIDE.hit();
-    std::fs::rename(path, &aside)
+    std::fs::rename(path, &new_path)
         .inspect(|()| failpoint::TAKEOVER_BEFORE_DIR_SYNC.hit())
         .and_then(|()| sync_folder(folder))
         .with_context(|| format!("could not rename the superseded {}", path.display()))?;
-    info!(to = %aside.display(), "renamed superseded data");
+    info!(to = %new_path.display(), "renamed superseded data");
     Ok(())
 }
 
@@ -435,8 +506,8 @@ fn read_boot_state(
     let (first_index, last_index) = (wal.first_index(), wal.last_index());
     let reader = wal.reader();
     // Raft also needs the term of the entry before the first one.
-    let known = first_index.saturating_sub(1).max(1);
-    let terms = consensus::term_runs(known, last_index, |index| reader.term(index));
+    let first_with_term = first_index.saturating_sub(1).max(1);
+    let terms = consensus::term_runs(first_with_term, last_index, |index| reader.term(index));
     let last_term = reader.term(last_index).unwrap_or_default();
     Ok(Boot {
         hard_state: raise_to_log_term(recovered.hard_state, last_term),
@@ -470,18 +541,19 @@ fn raise_to_log_term(mut state: HardState, last_term: u64) -> HardState {
 fn create_log(
     config: &Config,
     vfs: &Arc<OsVfs>,
-    places: &DataPaths,
-    left: Option<&LeftByEtcd>,
+    paths: &DataPaths,
+    etcd_db: Option<&EtcdState>,
     metadata: Metadata,
 ) -> anyhow::Result<()> {
-    let (folder, log) = (&places.folder, &places.log);
+    let (folder, log) = (&paths.folder, &paths.log);
     ensure!(
-        !places.engine().exists(),
+        !paths.engine().exists(),
         "{} holds an engine, but there is no log in {}: give --wal-dir as before, or delete the \
          data directory if its data is not needed",
         folder.display(),
         log.display()
     );
+
     if let Some(parent) = log.parent() {
         vfs.create_dir(parent)
             .with_context(|| format!("could not make {}", parent.display()))?;
@@ -492,13 +564,15 @@ fn create_log(
             log.display()
         );
     }
+
     ensure!(
-        left.is_none(),
+        etcd_db.is_none(),
         "{} is a database of etcd, but there is no log in {}: give --wal-dir as that etcd had it, \
          or make a data directory of the database with 'etcdutl snapshot restore'",
-        places.database().display(),
+        paths.database().display(),
         log.display()
     );
+
     let created = Wal::create(Arc::clone(vfs), log, metadata, log_options(config));
     created.with_context(|| format!("could not make the log {}", log.display()))?;
     Ok(())
@@ -520,10 +594,15 @@ fn open_log(
     config: &Config,
     vfs: &Arc<OsVfs>,
     log: &Path,
-    at_most: u64,
+    max_snapshot_index: u64,
 ) -> anyhow::Result<(Wal<OsVfs>, wal::Recovered)> {
-    Wal::open(Arc::clone(vfs), log, at_most, log_options(config))
-        .with_context(|| format!("could not open the log {}", log.display()))
+    Wal::open(
+        Arc::clone(vfs),
+        log,
+        max_snapshot_index,
+        log_options(config),
+    )
+    .with_context(|| format!("could not open the log {}", log.display()))
 }
 
 /// Whether the member's bootstrap must be done, or repeated with the same ID.
@@ -531,20 +610,20 @@ fn open_log(
 /// A crash between creating the WAL and its first append leaves it empty. A crash during the bootstrap leaves a WAL
 /// without a hard state, which every later append would have written. After a power cut it may hold some of the
 /// bootstrap entries.
-fn is_unfounded(config: &Config, wal: &Wal<OsVfs>, recovered: &wal::Recovered) -> bool {
+fn needs_bootstrap(config: &Config, wal: &Wal<OsVfs>, recovered: &wal::Recovered) -> bool {
     recovered.hard_state == HardState::default() && (!config.join || wal.last_index() == 0)
 }
 
-/// Writes the bootstrap entries to such a WAL. A joining member writes none.
+/// Writes the bootstrap entries to a WAL that [`needs_bootstrap`]. A joining member writes none.
 fn write_bootstrap_entries(
     config: &Config,
     log: &Path,
-    founding: &Founding,
+    cluster: &InitialCluster,
     wal: &mut Wal<OsVfs>,
     recovered: &mut wal::Recovered,
 ) -> anyhow::Result<()> {
     ensure!(
-        recovered.metadata == founding.metadata(),
+        recovered.metadata == cluster.metadata(),
         "the log in {} was made for another member or cluster: give the --initial-cluster and \
          --initial-cluster-token that it was made with, or delete the data directory",
         log.display()
@@ -552,29 +631,30 @@ fn write_bootstrap_entries(
     if config.join {
         return Ok(());
     }
-    let (entries, hard_state) = founding_entries(&founding.members);
+
+    let (entries, hard_state) = bootstrap_entries(&cluster.members);
     wal.append(&entries, Some(&hard_state), true)
         .context("could not write the founding entries")?;
     failpoint::BOOT_AFTER_FOUND.hit();
     recovered.entries = entries;
     recovered.hard_state = hard_state;
-    info!(member = %format_args!("{:x}", founding.member_id),
-        cluster = %format_args!("{:x}", founding.cluster_id), "founded a cluster");
+    info!(member = %format_args!("{:x}", cluster.member_id),
+        cluster = %format_args!("{:x}", cluster.cluster_id), "founded a cluster");
     Ok(())
 }
 
 /// The first entries of a new cluster's log. They are identical on all members, so they count as committed.
-fn founding_entries(members: &[Member]) -> (Vec<Entry>, HardState) {
+fn bootstrap_entries(members: &[Member]) -> (Vec<Entry>, HardState) {
     let changes = members::bootstrap_changes(members);
     let count = changes.len() as u64;
     let entries = changes.iter().zip(1..).map(|(change, index)| Entry {
         r#type: Some(EntryType::EntryConfChange as i32),
-        term: Some(FOUNDING_TERM),
+        term: Some(BOOTSTRAP_TERM),
         index: Some(index),
         data: Some(change.encode_to_vec().into()),
     });
     let hard_state = HardState {
-        term: Some(FOUNDING_TERM),
+        term: Some(BOOTSTRAP_TERM),
         vote: Some(0),
         commit: Some(count),
     };
@@ -604,7 +684,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_lost_their_state_begin_their_term_without_a_vote() {
+    fn lost_hard_state_raises_term_without_vote() {
         let state = |term, vote| HardState {
             term: Some(term),
             vote: Some(vote),
@@ -618,22 +698,25 @@ mod tests {
 
     /// The bootstrap entries and their hard state are one write. A power cut can keep a part of it.
     #[test]
-    fn a_founding_that_a_power_cut_tore_is_done_again() {
+    fn torn_bootstrap_is_repeated() {
         let folder = tempfile::tempdir().unwrap();
         let config = config(folder.path());
-        let founding = Founding::of(&config);
-        let (entries, hard_state) = founding_entries(&founding.members);
+        let cluster = InitialCluster::from_config(&config);
+        let (entries, hard_state) = bootstrap_entries(&cluster.members);
         assert_eq!(entries.len(), 2);
-        for whole in 0..=entries.len() {
+
+        for written in 0..=entries.len() {
             let vfs = Arc::new(OsVfs::new());
-            let log = folder.path().join(format!("wal{whole}"));
+            let log = folder.path().join(format!("wal{written}"));
             let options = wal::Options::default();
-            let made = Wal::create(Arc::clone(&vfs), &log, founding.metadata(), options);
-            made.unwrap().append(&entries[..whole], None, true).unwrap();
+            Wal::create(Arc::clone(&vfs), &log, cluster.metadata(), options)
+                .unwrap()
+                .append(&entries[..written], None, true)
+                .unwrap();
             for _ in 0..2 {
                 let (mut wal, mut recovered) = open_log(&config, &vfs, &log, u64::MAX).unwrap();
-                if is_unfounded(&config, &wal, &recovered) {
-                    write_bootstrap_entries(&config, &log, &founding, &mut wal, &mut recovered)
+                if needs_bootstrap(&config, &wal, &recovered) {
+                    write_bootstrap_entries(&config, &log, &cluster, &mut wal, &mut recovered)
                         .unwrap();
                 }
                 assert_eq!(wal.last_index(), 2);

@@ -8,7 +8,7 @@ use super::shared::Shared;
 /// How long the latency of clients is averaged.
 const WINDOW: Duration = Duration::from_millis(50);
 /// From this average latency on, the work gets its smallest share of the time.
-const SLOW_CLIENTS: Duration = Duration::from_millis(15);
+const SLOW_LATENCY: Duration = Duration::from_millis(15);
 /// The pause for each unit of work at that latency. Even this share compacts faster than clients can write. Below it,
 /// the pause shrinks with the square of the latency, so that clients that hardly notice the work hardly slow it.
 const MAX_FACTOR: f64 = 3.0;
@@ -24,7 +24,7 @@ pub(super) struct Pace {
     window: (Instant, (u64, f64)),
     /// The pause for each unit of work.
     factor: f64,
-    owed: Duration,
+    pending_pause: Duration,
     /// Since when the current step has worked.
     step_began: Instant,
     /// Whether the work writes to the engine.
@@ -33,11 +33,11 @@ pub(super) struct Pace {
 
 impl Pace {
     pub fn new(shared: &Shared) -> Self {
-        Self::at(Instant::now(), shared.counters.request_totals())
+        Self::starting_at(Instant::now(), shared.counters.request_totals())
     }
 
     /// For work that writes to the engine. It also gives way to a backlog of merges, before the engine slows clients down.
-    pub fn of_writes(shared: &Shared) -> Self {
+    pub fn for_writes(shared: &Shared) -> Self {
         Self {
             adds_merges: true,
             ..Self::new(shared)
@@ -61,11 +61,11 @@ impl Pace {
         result
     }
 
-    fn at(now: Instant, totals: (u64, f64)) -> Self {
+    fn starting_at(now: Instant, totals: (u64, f64)) -> Self {
         Self {
             window: (now, totals),
             factor: 0.0,
-            owed: Duration::ZERO,
+            pending_pause: Duration::ZERO,
             step_began: now,
             adds_merges: false,
         }
@@ -86,19 +86,20 @@ impl Pace {
                 0 => 0.0,
                 count => {
                     let average = (seconds - seconds_before) / count as f64;
-                    MAX_FACTOR * (average / SLOW_CLIENTS.as_secs_f64()).min(1.0).powi(2)
+                    MAX_FACTOR * (average / SLOW_LATENCY.as_secs_f64()).min(1.0).powi(2)
                 }
             };
         }
-        self.owed += if is_behind {
+
+        self.pending_pause += if is_behind {
             MAX_PAUSE
         } else {
             worked.mul_f64(self.factor)
         };
-        if self.owed < MIN_PAUSE {
+        if self.pending_pause < MIN_PAUSE {
             return Duration::ZERO;
         }
-        std::mem::take(&mut self.owed).min(MAX_PAUSE)
+        std::mem::take(&mut self.pending_pause).min(MAX_PAUSE)
     }
 }
 
@@ -109,17 +110,19 @@ mod tests {
     const STEP: Duration = Duration::from_millis(2);
 
     #[test]
-    fn a_backlog_of_merges_gives_the_longest_pause_also_without_clients() {
+    fn merge_backlog_gives_longest_pause() {
         let now = Instant::now();
-        let mut pace = Pace::at(now, (0, 0.0));
+        let mut pace = Pace::starting_at(now, (0, 0.0));
         assert_eq!(pace.pause(STEP, true, now, || (0, 0.0)), MAX_PAUSE);
         assert_eq!(pace.pause(STEP, false, now, || (0, 0.0)), Duration::ZERO);
     }
 
     #[test]
-    fn the_pauses_follow_the_latency_of_clients() {
-        let (mut now, mut totals) = (Instant::now(), (500, 9.0));
-        let mut pace = Pace::at(now, totals);
+    fn pauses_follow_client_latency() {
+        let mut now = Instant::now();
+        // The number of requests so far, and their total seconds.
+        let mut totals = (500, 9.0);
+        let mut pace = Pace::starting_at(now, totals);
         // The pauses of ten steps after a window with these requests.
         let mut paused = |requests: u64, seconds_each: f64| -> Duration {
             now += WINDOW;

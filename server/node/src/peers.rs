@@ -23,12 +23,12 @@ use super::{
     backend::NodeBackend,
     membership,
     raft::RaftInput,
-    shared::{STEP_BYTES, STEP_UNIT, Shared, StopReason},
+    shared::{PEER_QUEUE_BYTES, PEER_QUEUE_PERMIT_BYTES, Shared, StopReason},
     snapshots,
 };
 
 /// A connection that was lost before counts as stable after this time. It is etcd's health interval.
-const SETTLED: Duration = Duration::from_secs(5);
+const STABLE_AFTER: Duration = Duration::from_secs(5);
 /// Polling interval during a leadership transfer.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -70,10 +70,12 @@ pub(crate) fn apply_member_change(shared: &Shared, change: &MemberChange) {
             transport.add_peer(member.id, member.peer_urls.clone());
         }
         MemberChange::Remove(id) => {
-            let mut traffic = transport.traffic().into_iter();
-            let traffic = traffic.find(|traffic| traffic.id == *id);
+            let traffic = transport
+                .traffic()
+                .into_iter()
+                .find(|traffic| traffic.id == *id);
             transport.remove_peer(*id);
-            shared.counters.removed_peer(*id, traffic);
+            shared.counters.record_removed_peer(*id, traffic);
             // A snapshot to it is aborted without a report to raft, and the WAL would be retained for it.
             shared.snapshots.forget_member(*id);
         }
@@ -104,72 +106,76 @@ fn connected_since(shared: &Shared, id: u64) -> Option<Instant> {
         .and_then(|transport| transport.active_since(id))
 }
 
-/// Counts the voters whose connection satisfies `enough`, including this member. Also returns the number of all voters.
+/// Counts the voters whose connection satisfies `is_stable`, including this member. Also returns the number of all voters.
 fn count_connected_voters(
     shared: &Shared,
-    enough: impl Fn(&Member, Instant) -> bool,
+    is_stable: impl Fn(&Member, Instant) -> bool,
 ) -> (usize, usize) {
     let published = shared.published.load();
     let own = shared.settings.member_id;
-    let heard = |member: &Member| {
+    let is_connected = |member: &Member| {
         let since = connected_since(shared, member.id);
-        member.id == own || since.is_some_and(|since| enough(member, since))
+        member.id == own || since.is_some_and(|since| is_stable(member, since))
     };
     let count = published
         .members
         .voters()
-        .filter(|member| heard(member))
+        .filter(|member| is_connected(member))
         .count();
     (count, published.members.voters().count())
 }
 
 /// Counts the voters with a stable connection, and all voters.
 ///
-/// In etcd each connection must have lasted for [`SETTLED`], and its test suite expects the refusal after a start. Cairn
+/// In etcd each connection must have lasted for [`STABLE_AFTER`], and its test suite expects the refusal after a start. Cairn
 /// counts that time from its own start, so it never refuses for longer. After it, a connection that was never lost counts
 /// as soon as its member has published its name. Before that, the member may have little of the log.
-fn settled_voters(shared: &Shared) -> (usize, usize) {
-    let traffic = shared.transport().map(|transport| transport.traffic());
-    let traffic = traffic.unwrap_or_default();
+fn count_stable_voters(shared: &Shared) -> (usize, usize) {
+    let traffic = shared
+        .transport()
+        .map(|transport| transport.traffic())
+        .unwrap_or_default();
     let was_lost = |id| traffic.iter().any(|link| link.id == id && link.lost > 0);
-    let has_settled = shared.now() >= SETTLED;
+    let has_run_long_enough = shared.now() >= STABLE_AFTER;
     count_connected_voters(shared, |member, since| {
-        since.elapsed() >= SETTLED || (has_settled && member.is_started() && !was_lost(member.id))
+        since.elapsed() >= STABLE_AFTER
+            || (has_run_long_enough && member.is_started() && !was_lost(member.id))
     })
 }
 
 /// Whether this member has been connected to the leader since `began`. On the leader, whether it has been connected to
 /// a quorum.
 pub(crate) fn was_connected_since(shared: &Shared, began: Instant) -> bool {
-    let (leader, before) = (shared.leader(), |since| since < began);
+    let leader = shared.leader();
+    let is_before = |since| since < began;
     if leader != shared.settings.member_id {
-        return connected_since(shared, leader).is_some_and(before);
+        return connected_since(shared, leader).is_some_and(is_before);
     }
-    let (heard, voters) = count_connected_voters(shared, |_, since| before(since));
-    heard > voters / 2
+    let (connected, voters) = count_connected_voters(shared, |_, since| is_before(since));
+    connected > voters / 2
 }
 
 /// Whether the connected voters would still be a quorum after adding an unreachable one. A single member can always
 /// grow.
 pub(crate) fn addition_keeps_quorum(shared: &Shared) -> bool {
-    let (settled, voters) = settled_voters(shared);
-    voters == 1 || settled > voters.div_ceil(2)
+    let (stable, voters) = count_stable_voters(shared);
+    voters == 1 || stable > voters.div_ceil(2)
 }
 
 /// Whether the connected voters are still a quorum without the member `id`.
 pub(crate) fn removal_keeps_quorum(shared: &Shared, id: u64) -> bool {
     let own = shared.settings.member_id;
-    let voter = {
+    let is_voter = {
         let published = shared.published.load();
         let member = published.members.get(id);
         member.is_some_and(|member| !member.is_learner)
     };
     // An unreachable member is not part of the active quorum.
-    if !voter || (id != own && connected_since(shared, id).is_none()) {
+    if !is_voter || (id != own && connected_since(shared, id).is_none()) {
         return true;
     }
-    let (settled, voters) = settled_voters(shared);
-    settled.saturating_sub(1) > voters.saturating_sub(1) / 2
+    let (stable, voters) = count_stable_voters(shared);
+    stable.saturating_sub(1) > voters.saturating_sub(1) / 2
 }
 
 /// Asks the leader to promote a learner.
@@ -194,8 +200,10 @@ pub(crate) async fn transfer_leadership(shared: &Shared) {
     let successor = {
         let published = shared.published.load();
         let others = published.members.voters().map(|member| member.id);
-        let heard = others.filter_map(|id| Some((connected_since(shared, id)?, id)));
-        heard.min().map(|(_, id)| id)
+        others
+            .filter_map(|id| Some((connected_since(shared, id)?, id)))
+            .min()
+            .map(|(_, id)| id)
     };
     let Some(successor) = successor else {
         info!("skipped leadership transfer: no other voter is reachable");
@@ -209,7 +217,7 @@ pub(crate) async fn transfer_leadership(shared: &Shared) {
             sleep(POLL_INTERVAL).await;
         }
     };
-    match timeout(shared.settings.election, moved).await {
+    match timeout(shared.settings.election_timeout, moved).await {
         Ok(()) => info!(to = %format_args!("{successor:x}"), "leadership transferred"),
         Err(_) => warn!("leadership transfer took too long; shutting down anyway"),
     }
@@ -243,8 +251,9 @@ impl Handler for NodeHandler {
                 return;
             }
             let length = message.encoded_len();
-            let units = (length / STEP_UNIT + 1).min(STEP_BYTES / STEP_UNIT);
-            let permit = Arc::clone(&self.shared.step_budget);
+            let units = (length / PEER_QUEUE_PERMIT_BYTES + 1)
+                .min(PEER_QUEUE_BYTES / PEER_QUEUE_PERMIT_BYTES);
+            let permit = Arc::clone(&self.shared.peer_queue_budget);
             if let Ok(permit) = permit.acquire_many_owned(units as u32).await {
                 let step = RaftInput::Step(Box::new(message), permit);
                 // Fails only during shutdown.
@@ -259,7 +268,7 @@ impl Handler for NodeHandler {
 
     fn report_snapshot(&self, id: u64, ok: bool) {
         self.shared.snapshots.record_result(id, ok);
-        self.shared.counters.snapshots.send_ended(id, ok);
+        self.shared.counters.snapshots.record_send_end(id, ok);
         self.send_to_raft(RaftInput::Snapshot(id, ok));
     }
 
@@ -312,20 +321,19 @@ impl Handler for NodeHandler {
     }
 
     fn renew_lease(&self, id: i64) -> HandlerFuture<'_, Result<i64, Error>> {
-        Box::pin(async move { self.backend().renew_here(id).await })
+        Box::pin(async move { self.backend().renew_locally(id).await })
     }
 
     fn lease_time_to_live(
         &self,
         request: LeaseTimeToLiveRequest,
     ) -> HandlerFuture<'_, Result<LeaseTimeToLiveResponse, Error>> {
-        Box::pin(async move { self.backend().time_to_live_here(request).await })
+        Box::pin(async move { self.backend().time_to_live_locally(request).await })
     }
 
     fn hash_kv(&self, revision: i64) -> HandlerFuture<'_, Result<MemberHash, Error>> {
         Box::pin(async move {
-            let hash = self.backend().hash_at(revision).await;
-            hash.inspect_err(|error| {
+            self.backend().hash_at(revision).await.inspect_err(|error| {
                 warn!("requested-revision" = revision, %error, "failed to get hashKV");
             })
         })

@@ -23,9 +23,10 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         ticks.tick().await;
         let others: Vec<(u64, Vec<String>)> = {
             let published = shared.published.load();
-            let others = published.members.iter();
-            let others = others.filter(|member| member.id != shared.settings.member_id);
-            others
+            published
+                .members
+                .iter()
+                .filter(|member| member.id != shared.settings.member_id)
                 .map(|member| (member.id, member.peer_urls.clone()))
                 .collect()
         };
@@ -46,19 +47,24 @@ async fn probe(shared: Arc<Shared>, id: u64, urls: Vec<String>, should_warn: boo
         return;
     };
     // The peer's streams already report that it is unreachable.
-    let Some(answer) = transport.client().probe(&urls).await else {
+    let Some(response) = transport.client().probe(&urls).await else {
         return;
     };
-    shared.counters.snapshots.round_trip(id, answer.took);
-    let has_files = answer.engine_format == Some(engine::FORMAT_VERSION);
-    shared.snapshots.note_form(id, has_files);
+    shared
+        .counters
+        .snapshots
+        .record_round_trip(id, response.took);
+    let supports_engine_files = response.engine_format == Some(engine::FORMAT_VERSION);
+    shared
+        .snapshots
+        .record_engine_file_support(id, supports_engine_files);
     let now = jiff::Timestamp::now();
-    let Ok(theirs) = answer.now.parse::<jiff::Timestamp>() else {
+    let Ok(peer_time) = response.now.parse::<jiff::Timestamp>() else {
         return;
     };
-    let apart = now.duration_since(theirs).unsigned_abs();
-    if should_warn && apart > MAX_DRIFT + answer.took {
-        warn!("remote-peer-id" = %format_args!("{id:x}"), "clock-drift" = ?apart, rtt = ?answer.took,
+    let drift = now.duration_since(peer_time).unsigned_abs();
+    if should_warn && drift > MAX_DRIFT + response.took {
+        warn!("remote-peer-id" = %format_args!("{id:x}"), "clock-drift" = ?drift, rtt = ?response.took,
             "prober found high clock drift");
     }
 }

@@ -41,10 +41,10 @@ pub(crate) use self::{
 };
 
 /// Maximum number of entries that this thread applies itself. Larger batches are applied while it writes the next ones.
-const MAX_APPLIED_HERE: usize = 4;
+const MAX_APPLIED_INLINE: usize = 4;
 /// Maximum number of entries that this thread writes itself. Larger batches are worth two wake-ups: while the log thread
 /// syncs one, this thread hands out the last and prepares the next.
-const MAX_WRITTEN_HERE: usize = 32;
+const MAX_WRITTEN_INLINE: usize = 32;
 /// A heartbeat is late after more than this many ticks, as in etcd.
 const LATE_TICKS: u32 = 2;
 /// A leader transfers leadership when its apply thread has been stalled for this many election timeouts.
@@ -166,12 +166,12 @@ pub(crate) struct Pending {
     /// WAL writes in progress, with their start times.
     appends: VecDeque<(u64, Instant)>,
     /// Detects a stalled apply thread while entries wait for it.
-    still: StallDetector,
+    stall_detector: StallDetector,
     /// The waiter for a received snapshot, and the number of the WAL write that persists it. There is no number until
     /// raft produces that write.
     received: Option<(Option<u64>, SnapshotAck)>,
     /// When a stalled leader resumed ticking. Cleared once a quorum confirms its leadership.
-    resumed: Option<Instant>,
+    resumed_at: Option<Instant>,
     /// The entries in the messages of this round.
     received_entries: usize,
     /// Whether the load was not light in some round since the last tick.
@@ -187,7 +187,7 @@ impl Raft {
         // In this order, an input is handled after every report of applied entries that was made before it.
         self.take_inbox();
         for input in inputs {
-            self.take(input);
+            self.handle_input(input);
         }
     }
 
@@ -213,13 +213,13 @@ impl Raft {
             for change in changes {
                 let applied = self.driver.apply_conf_change(&change).map(|_| ());
                 self.handle_result("change the members", applied);
-                self.note_reads();
+                self.publish_reads_alone();
             }
             self.driver.report_applied(index);
         }
     }
 
-    fn take(&mut self, input: RaftInput) {
+    fn handle_input(&mut self, input: RaftInput) {
         match input {
             RaftInput::Inbox => {}
             RaftInput::Decide(decision) => self.pending.decisions.push(decision),
@@ -234,26 +234,26 @@ impl Raft {
             }
             RaftInput::Unreachable(id) => self.driver.report_unreachable(id),
             RaftInput::Snapshot(id, ok) => self.driver.report_snapshot(id, ok),
-            RaftInput::Received(message, taken) => {
+            RaftInput::Received(message, ack) => {
                 // This replaces an earlier snapshot that is still unacknowledged.
                 self.pending.received = match self.driver.step(*message) {
-                    Ok(()) => Some((None, taken)),
+                    Ok(()) => Some((None, ack)),
                     Err(error) => {
-                        let _ = taken.send(Err(error.to_string()));
+                        let _ = ack.send(Err(error.to_string()));
                         self.handle_result("take a snapshot", Err(error));
                         None
                     }
                 };
             }
             RaftInput::Compacted(first) => self.driver.report_compacted(first),
-            RaftInput::Persisted(number) => self.persisted(number),
+            RaftInput::Persisted(number) => self.record_persisted(number),
             RaftInput::Fetched(request, entries) => {
                 let fetched = self.driver.report_fetched(request, entries);
                 self.handle_result("take entries from the log", fetched);
             }
             RaftInput::Transfer(to) => self.driver.transfer_leader(to),
-            RaftInput::Status(asker) => {
-                let _ = asker.send(self.driver.status());
+            RaftInput::Status(sender) => {
+                let _ = sender.send(self.driver.status());
             }
             RaftInput::Stop => self.pending.stop = true,
         }
@@ -270,7 +270,7 @@ impl Raft {
 
     /// Counts late heartbeats of a leader, and logs etcd's warning. They mean that the process or this thread did not
     /// run.
-    fn note_late(&self, since: Duration, tick: Duration) {
+    fn record_late_heartbeat(&self, since: Duration, tick: Duration) {
         let expected = LATE_TICKS * tick;
         let followers = self.shared.published.load().members.len().saturating_sub(1);
         if since <= expected || followers == 0 || !self.shared.is_leader() {
@@ -295,7 +295,7 @@ impl Raft {
             .map(|(_, began)| began.elapsed());
         let age = oldest.unwrap_or_default().as_nanos() / tick.as_nanos().max(1);
         self.driver.tick(usize::try_from(age).unwrap_or(usize::MAX));
-        self.note_ticked();
+        self.record_tick();
         self.transfer_if_disk_hangs();
         let leader = self.shared.leader();
         let (overdue, late) = self.pending.rounds.take_overdue(leader, Instant::now());
@@ -317,19 +317,23 @@ impl Raft {
     /// answer no request.
     fn transfer_if_disk_hangs(&mut self) {
         if !self.shared.is_leader() || !self.driver.is_applying() {
-            return self.pending.still.reset();
+            return self.pending.stall_detector.reset();
         }
-        let still = self.pending.still.sample() * self.shared.settings.tick;
-        if still < STALL_ELECTIONS * self.shared.settings.election {
+
+        let stalled_for = self.pending.stall_detector.sample() * self.shared.settings.tick;
+        if stalled_for < STALL_ELECTIONS * self.shared.settings.election_timeout {
             return;
         }
-        self.pending.still.reset();
+        self.pending.stall_detector.reset();
+
         let status = self.driver.status();
-        let others = status.peers.iter();
-        let others = others.filter(|peer| peer.id != status.id && !peer.is_learner);
-        let active = others.filter(|peer| peer.recent_active);
+        let active = status
+            .peers
+            .iter()
+            .filter(|peer| peer.id != status.id && !peer.is_learner)
+            .filter(|peer| peer.recent_active);
         if let Some(next) = active.max_by_key(|peer| peer.matched) {
-            warn!(to = %format_args!("{:x}", next.id), ?still,
+            warn!(to = %format_args!("{:x}", next.id), still = ?stalled_for,
                 "no entries are being applied: the data disk seems to hang; transferring leadership");
             self.driver.transfer_leader(next.id);
         }
@@ -337,25 +341,25 @@ impl Raft {
 
     /// Records a tick. A leader that was stalled may have been replaced, and the new leader's message may still wait in
     /// a socket. In that case the tick is recorded only after the leadership is confirmed.
-    fn note_ticked(&mut self) {
+    fn record_tick(&mut self) {
         if self.driver.is_stalled() {
             return;
         }
         let shared = &self.shared;
         if shared.is_leader() && !shared.is_active() && !self.driver.reads_alone() {
-            self.pending.resumed.get_or_insert_with(Instant::now);
+            self.pending.resumed_at.get_or_insert_with(Instant::now);
         }
-        if self.pending.resumed.is_none() {
+        if self.pending.resumed_at.is_none() {
             shared.set_ticked();
         }
     }
 
-    /// Treats the response to a ReadIndex request, sent at `asked`, as a confirmation of leadership.
-    fn note_confirmed(&mut self, asked: Instant) {
+    /// Treats the response to a ReadIndex request, sent at `requested_at`, as a confirmation of leadership.
+    fn record_confirmed_leadership(&mut self, requested_at: Instant) {
         if self
             .pending
-            .resumed
-            .take_if(|since| *since <= asked)
+            .resumed_at
+            .take_if(|since| *since <= requested_at)
             .is_some()
         {
             self.shared.set_ticked();
@@ -366,11 +370,16 @@ impl Raft {
     /// may have renewed a lease that this one considered expired.
     fn propose_timed_requests(&mut self) {
         let decisions = std::mem::take(&mut self.pending.decisions);
-        for of_term in decisions.chunk_by(|one, next| one.term == next.term) {
-            let entries = of_term.iter().map(|one| one.data.clone()).collect();
-            if let Err(error) = self.driver.propose_as_leader(of_term[0].term, entries) {
+        for same_term in decisions.chunk_by(|decision, next| decision.term == next.term) {
+            let entries = same_term
+                .iter()
+                .map(|decision| decision.data.clone())
+                .collect();
+            if let Err(error) = self.driver.propose_as_leader(same_term[0].term, entries) {
                 debug!(%error, "dropped lease expiries or checkpoints that raft did not accept");
-                let refused = of_term.iter().map(|one| (one.id, Err(Error::NotLeader)));
+                let refused = same_term
+                    .iter()
+                    .map(|decision| (decision.id, Err(Error::NotLeader)));
                 self.shared.send_replies(refused.collect());
             }
         }
@@ -379,16 +388,21 @@ impl Raft {
     /// Proposes all pending requests as one message. If raft refuses them, they stay queued.
     fn propose(&mut self) {
         let now = Instant::now();
-        let (pending, shared) = (&mut self.pending, &self.shared);
+        let pending = &mut self.pending;
+        let shared = &self.shared;
         pending
             .proposals
             .retain(|proposal| proposal.is_awaited(now));
         pending.changes.retain(|(change, deadline)| {
             *deadline > now && shared.is_awaited(change.id.unwrap_or_default())
         });
+
         if !self.pending.proposals.is_empty() {
-            let entries = self.pending.proposals.iter();
-            let entries = entries.map(|proposal| proposal.data.clone());
+            let entries = self
+                .pending
+                .proposals
+                .iter()
+                .map(|proposal| proposal.data.clone());
             match self.driver.propose(entries.collect()) {
                 Ok(()) => {
                     for proposal in self.pending.proposals.drain(..) {
@@ -399,6 +413,7 @@ impl Raft {
                 Err(error) => debug!(%error, "proposals wait"),
             }
         }
+
         while let Some((change, _)) = self.pending.changes.front() {
             if let Err(refusal) = membership::check_strict_reconfig(&self.shared, change) {
                 let id = change.id.unwrap_or_default();
@@ -435,41 +450,46 @@ impl Raft {
 
     fn poll(&mut self) {
         while let Some(output) = self.driver.poll() {
-            self.handle(output);
+            self.handle_output(output);
             failpoint::RAFT_BEFORE_ADVANCE.hit();
         }
         // A snapshot without a WAL write was ignored by raft.
         self.acknowledge_snapshot(|durable_at| durable_at.is_none());
     }
 
-    fn handle(&mut self, output: Output) {
+    fn handle_output(&mut self, output: Output) {
         if let Some(soft) = output.soft {
-            let led = self.shared.is_leader();
+            let was_leader = self.shared.is_leader();
             self.shared.set_soft(soft);
-            self.pending.resumed = None;
+            self.pending.resumed_at = None;
             if soft.leader != 0 {
-                let lost = self.pending.rounds.led_by(soft.leader, Instant::now());
+                let lost = self
+                    .pending
+                    .rounds
+                    .take_after_leader_change(soft.leader, Instant::now());
                 self.retry_read_index(lost);
             }
             info!(leader = %format_args!("{:x}", soft.leader), term = soft.term,
                 role = ?soft.role, "raft state changed");
-            if led {
+            if was_leader {
                 // Only the leader's clock expires leases. In a new term, the lessor is promoted again once all entries
                 // of earlier terms are applied.
-                super::lock_lessor(&self.shared).demote();
+                self.shared.lock_lessor().demote();
             }
         }
+
         // Store it before sending messages. A client that saw the commit on a peer and then reads here must wait for
         // it.
         let committed = &self.shared.raft.committed;
         committed.store(self.driver.commit(), Ordering::Release);
-        self.note_reads();
+        self.publish_reads_alone();
         if !output.send.is_empty() {
             if self.shared.is_leader() {
                 failpoint::RAFT_BEFORE_LEADER_SEND.hit();
             }
             (self.outbox)(output.send);
         }
+
         if let Some(append) = output.append {
             if append.snapshot.is_some()
                 && let Some((durable_at, _)) = &mut self.pending.received
@@ -478,22 +498,25 @@ impl Raft {
             }
             self.append(append);
         }
+
         if let Some(snapshot) = output.install {
             failpoint::RAFT_BEFORE_APPLY_SNAP.hit();
             self.send_to_apply(ApplyInput::Install(snapshot));
             failpoint::RAFT_AFTER_APPLY_SNAP.hit();
         }
-        if !output.apply.is_empty() && !self.apply_here(&output.apply) {
+        if !output.apply.is_empty() && !self.apply_inline(&output.apply) {
             self.send_to_apply(ApplyInput::Entries(output.apply));
         }
+
         for read in output.reads {
             if let Some((began, readers)) = self.pending.rounds.take_round(read.ctx) {
-                self.note_confirmed(began);
+                self.record_confirmed_leadership(began);
                 for reader in readers {
                     let _ = reader.send(read.index);
                 }
             }
         }
+
         if let Some(request) = output.fetch
             && self.to_fetch.send(request).is_err()
         {
@@ -511,15 +534,15 @@ impl Raft {
         }
     }
 
-    fn note_reads(&self) {
+    fn publish_reads_alone(&self) {
         let alone = self.driver.reads_alone();
         self.shared.raft.reads_alone.store(alone, Ordering::Release);
     }
 
     /// Applies a few short requests of a single member in this thread, which saves a lone client a wake-up. Returns
     /// whether it did. With other members, a data disk that hangs must not stop the heartbeats.
-    fn apply_here(&self, entries: &[Entry]) -> bool {
-        entries.len() <= MAX_APPLIED_HERE
+    fn apply_inline(&self, entries: &[Entry]) -> bool {
+        entries.len() <= MAX_APPLIED_INLINE
             && self.pending.may_block
             && self.is_only_voter()
             && self
@@ -536,12 +559,12 @@ impl Raft {
 
     /// Writes to the WAL. A single member writes small batches in this thread. All else goes to the log thread.
     fn append(&mut self, append: Append) {
-        let alone = append.then_send.is_empty() && self.pending.appends.is_empty();
-        let is_small = append.entries.len() <= MAX_WRITTEN_HERE;
-        if alone && is_small && self.pending.may_block && self.is_only_voter() {
+        let is_independent = append.then_send.is_empty() && self.pending.appends.is_empty();
+        let is_small = append.entries.len() <= MAX_WRITTEN_INLINE;
+        if is_independent && is_small && self.pending.may_block && self.is_only_voter() {
             let number = append.number;
             match log::write(&self.wal, &self.shared, &append) {
-                Ok(()) => self.persisted(number),
+                Ok(()) => self.record_persisted(number),
                 Err(error) => self.shared.fail_node(error),
             }
             return;
@@ -562,7 +585,7 @@ impl Raft {
             && published.members.len() == 1
     }
 
-    fn persisted(&mut self, number: u64) {
+    fn record_persisted(&mut self, number: u64) {
         while self
             .pending
             .appends
@@ -572,14 +595,19 @@ impl Raft {
             self.pending.appends.pop_front();
         }
         self.driver.persisted(number);
-        self.acknowledge_snapshot(|durable_at| durable_at.is_some_and(|at| at <= number));
+        self.acknowledge_snapshot(|durable_at| {
+            durable_at.is_some_and(|write_number| write_number <= number)
+        });
     }
 
-    /// Acknowledges the received snapshot if `is_time` accepts the number of its WAL write.
-    fn acknowledge_snapshot(&mut self, is_time: impl FnOnce(Option<u64>) -> bool) {
-        let waits = self.pending.received.take_if(|(at, _)| is_time(*at));
-        if let Some((_, taken)) = waits {
-            let _ = taken.send(Ok(()));
+    /// Acknowledges the received snapshot if `is_done` accepts the number of its WAL write.
+    fn acknowledge_snapshot(&mut self, is_done: impl FnOnce(Option<u64>) -> bool) {
+        let received = self
+            .pending
+            .received
+            .take_if(|(write_number, _)| is_done(*write_number));
+        if let Some((_, ack)) = received {
+            let _ = ack.send(Ok(()));
         }
     }
 }

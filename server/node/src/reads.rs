@@ -22,14 +22,14 @@ const SMALL_RANGE: i64 = 16;
 const RESPONSE_BYTES_PER_KEY: u64 = 256;
 
 /// A read-only request.
-pub(super) trait Reads: Send + Sized + 'static {
+pub(super) trait ReadRequest: Send + Sized + 'static {
     type ReadResponse: ReadResponse;
 
     /// Whether it is read on the connection's task.
     fn is_small(&self) -> bool;
 
     /// Checks the user's permission in a state.
-    fn may_read(&self, state: &Published<Snapshot>, by: &AuthInfo) -> Result<(), Error>;
+    fn may_read(&self, state: &Published<Snapshot>, user: &AuthInfo) -> Result<(), Error>;
 
     /// Reads a state. Fails with `TooLong` above roughly `max_bytes`.
     fn read(
@@ -48,15 +48,15 @@ pub(super) trait ReadResponse: Send + 'static {
     fn with_guard(self, turn: ReadTurn) -> Self;
 }
 
-impl Reads for RangeRequest {
+impl ReadRequest for RangeRequest {
     type ReadResponse = framed::RangeResponse;
 
     fn is_small(&self) -> bool {
         self.range_end.is_empty() || self.count_only || (1..=SMALL_RANGE).contains(&self.limit)
     }
 
-    fn may_read(&self, state: &Published<Snapshot>, by: &AuthInfo) -> Result<(), Error> {
-        state.auth.check_read(by, &self.key, &self.range_end)
+    fn may_read(&self, state: &Published<Snapshot>, user: &AuthInfo) -> Result<(), Error> {
+        state.auth.check_read(user, &self.key, &self.range_end)
     }
 
     fn read(
@@ -79,7 +79,7 @@ impl ReadResponse for framed::RangeResponse {
     }
 }
 
-impl Reads for TxnRequest {
+impl ReadRequest for TxnRequest {
     /// The response, and the number of ranges read.
     type ReadResponse = (TxnResponse, u64);
 
@@ -87,9 +87,9 @@ impl Reads for TxnRequest {
         state::is_short_txn(self)
     }
 
-    fn may_read(&self, state: &Published<Snapshot>, by: &AuthInfo) -> Result<(), Error> {
+    fn may_read(&self, state: &Published<Snapshot>, user: &AuthInfo) -> Result<(), Error> {
         // There are no puts in it, so no leases.
-        state.auth.check_txn(by, self, &|_| Vec::new())
+        state.auth.check_txn(user, self, &|_| Vec::new())
     }
 
     fn read(
@@ -115,17 +115,17 @@ impl ReadResponse for (TxnResponse, u64) {
 
 impl NodeBackend {
     /// Checks the caller's permission and reads, both on the same state.
-    pub(super) async fn read_for<R: Reads>(
+    pub(super) async fn read_for<R: ReadRequest>(
         &self,
         caller: &Caller,
         r: R,
     ) -> Result<R::ReadResponse, Error> {
-        let may_read = |state: &Published<Snapshot>, by: &AuthInfo| r.may_read(state, by);
+        let may_read = |state: &Published<Snapshot>, user: &AuthInfo| r.may_read(state, user);
         let state = self.check_permission(caller, may_read).await?;
         if r.is_small() {
             match r.read(&state, LARGE_RESPONSE_BYTES) {
-                Ok(answer) if self.shared().budget.admits_response(answer.length()) => {
-                    return Ok(answer);
+                Ok(response) if self.shared().budget.admits_response(response.length()) => {
+                    return Ok(response);
                 }
                 Ok(_) | Err(mvcc::Error::TooLong) => {}
                 Err(error) => return self.map_store_error(Err(error)),
@@ -135,7 +135,7 @@ impl NodeBackend {
         Box::pin(self.read_in_turn(caller, r, state)).await
     }
 
-    async fn read_in_turn<R: Reads>(
+    async fn read_in_turn<R: ReadRequest>(
         &self,
         caller: &Caller,
         mut r: R,
@@ -146,15 +146,15 @@ impl NodeBackend {
         loop {
             // If the caller disconnects, the read continues and keeps its turn until it ends.
             let read = tokio::task::spawn_blocking(move || {
-                let answer = r.read(&state, turn.max_bytes());
-                (r, turn, answer)
+                let response = r.read(&state, turn.max_bytes());
+                (r, turn, response)
             });
-            let answer;
-            (r, turn, answer) = read.await.map_err(|_| Error::Stopped)?;
-            let length = match answer {
-                Ok(answer) => match budget.finish_read(turn, answer.length()) {
-                    Some(turn) => return Ok(answer.with_guard(turn)),
-                    None => answer.length(),
+            let response;
+            (r, turn, response) = read.await.map_err(|_| Error::Stopped)?;
+            let length = match response {
+                Ok(response) => match budget.finish_read(turn, response.length()) {
+                    Some(turn) => return Ok(response.with_guard(turn)),
+                    None => response.length(),
                 },
                 Err(mvcc::Error::TooLong) if !turn.is_large() => {
                     drop(turn);
@@ -164,29 +164,34 @@ impl NodeBackend {
             };
             turn = budget.wait_to_read(length).await;
             // Load the state again: a read must not hold one while it waits.
-            let may_read = |state: &Published<Snapshot>, by: &AuthInfo| r.may_read(state, by);
+            let may_read = |state: &Published<Snapshot>, user: &AuthInfo| r.may_read(state, user);
             state = self.check_permission(caller, may_read).await?;
         }
     }
 
     /// Estimates the size of the response to a write from its number of keys.
-    pub(super) fn answer_bytes(&self, r: &InternalRaftRequest) -> usize {
+    pub(super) fn estimate_response_bytes(&self, r: &InternalRaftRequest) -> usize {
         let keys = match (&r.txn, &r.delete_range) {
-            (Some(txn), _) => self.keys_of(txn),
+            (Some(txn), _) => self.txn_keys(txn),
             (_, Some(delete)) => self.deleted_keys(delete),
             _ => 0,
         };
         usize::try_from(keys * RESPONSE_BYTES_PER_KEY).unwrap_or(usize::MAX)
     }
 
-    fn keys_of(&self, r: &TxnRequest) -> u64 {
-        let ops = r.success.iter().chain(&r.failure);
-        let keys = ops.map(|op| match &op.request {
-            Some(Request::RequestRange(r)) if !r.is_small() => self.keys_in(&r.key, &r.range_end),
-            Some(Request::RequestDeleteRange(r)) => self.deleted_keys(r),
-            Some(Request::RequestTxn(r)) => self.keys_of(r),
-            _ => 0,
-        });
+    fn txn_keys(&self, r: &TxnRequest) -> u64 {
+        let keys = r
+            .success
+            .iter()
+            .chain(&r.failure)
+            .map(|op| match &op.request {
+                Some(Request::RequestRange(r)) if !r.is_small() => {
+                    self.keys_in(&r.key, &r.range_end)
+                }
+                Some(Request::RequestDeleteRange(r)) => self.deleted_keys(r),
+                Some(Request::RequestTxn(r)) => self.txn_keys(r),
+                _ => 0,
+            });
         keys.sum()
     }
 

@@ -21,20 +21,21 @@ const MIN_FLUSH_BYTES: u64 = 4 << 20;
 
 /// Runs until the node stops.
 pub(super) async fn run(shared: Arc<Shared>) {
-    let (mut bursts, mut used) = (Bursts::default(), 0.0);
+    let mut bursts = BurstDetector::default();
+    let mut cpu_seconds = 0.0;
     loop {
         sleep(INTERVAL).await;
-        let before = std::mem::replace(&mut used, metrics::cpu_seconds());
-        if !bursts.has_ended(used - before) {
+        let before = std::mem::replace(&mut cpu_seconds, metrics::cpu_seconds());
+        if !bursts.has_ended(cpu_seconds - before) {
             continue;
         }
-        let of_node = Arc::clone(&shared);
+        let task_shared = Arc::clone(&shared);
         // The engine may wait for its disk. Either call fails only at shutdown.
-        let _ = tokio::task::spawn_blocking(move || flush(&of_node)).await;
+        let _ = tokio::task::spawn_blocking(move || flush(&task_shared)).await;
         sleep(INTERVAL).await;
         let _ = tokio::task::spawn_blocking(allocator::release_free_pages).await;
         // Otherwise the flush would be the next burst.
-        used = metrics::cpu_seconds();
+        cpu_seconds = metrics::cpu_seconds();
     }
 }
 
@@ -52,11 +53,11 @@ fn flush(shared: &Shared) {
 
 /// Recognizes the end of a burst. A server with a steady load has none, and keeps what it uses.
 #[derive(Debug, Default)]
-struct Bursts {
+struct BurstDetector {
     peak: f64,
 }
 
-impl Bursts {
+impl BurstDetector {
     /// Takes the seconds of CPU in the last interval.
     fn has_ended(&mut self, seconds: f64) -> bool {
         let has_ended = self.peak >= MIN_BURST_SECONDS && seconds < self.peak / CALM_DIVISOR;
@@ -74,11 +75,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_burst_ends_once_and_a_steady_load_never() {
-        let mut bursts = Bursts::default();
+    fn each_burst_ends_exactly_once() {
+        let mut bursts = BurstDetector::default();
         let seconds = [0.1, 0.0, 0.3, 0.2, 0.3, 2.0, 1.0, 0.3, 0.3, 0.2, 0.0, 0.0];
         let ends = seconds.map(|seconds| bursts.has_ended(seconds));
-        let ends: Vec<usize> = (0..ends.len()).filter(|at| ends[*at]).collect();
+        let ends: Vec<usize> = (0..ends.len()).filter(|index| ends[*index]).collect();
         assert_eq!(ends, [7, 10]);
     }
 }

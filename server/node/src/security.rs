@@ -20,18 +20,22 @@ pub(crate) struct MemberTls {
     skip_peer_san_check: bool,
     /// Whether a client certificate authenticates a user.
     names_users: bool,
-    _following: JoinSet<()>,
+    _reloaders: JoinSet<()>,
 }
 
 impl MemberTls {
-    /// Reads all TLS files, and creates self-signed certificates if the flags ask for them. `called` is the name that
+    /// Reads all TLS files, and creates self-signed certificates if the flags ask for them. `peer_name` is the name that
     /// peer certificates must be valid for.
     ///
     /// # Errors
     /// A file or a setting is unusable. The error says what to do.
-    pub fn load(config: &Config, called: ExpectedName) -> anyhow::Result<Self> {
-        let clients = config.listen_client.iter();
-        let clients: Vec<Url> = clients.chain(&config.listen_client_http).cloned().collect();
+    pub fn load(config: &Config, peer_name: ExpectedName) -> anyhow::Result<Self> {
+        let clients: Vec<Url> = config
+            .listen_client
+            .iter()
+            .chain(&config.listen_client_http)
+            .cloned()
+            .collect();
         let mut all = clients.iter().chain(&config.listen_metrics);
         let client = if all.any(is_secure) {
             Some(load_tls(
@@ -44,23 +48,25 @@ impl MemberTls {
         } else {
             None
         };
+
         let peer = load_tls(
             config,
             "peer",
             &config.peer_tls,
             &config.listen_peer,
-            called,
+            peer_name,
         )?;
-        let mut following = JoinSet::new();
+
+        let mut reloaders = JoinSet::new();
         for tls in client.iter().chain([&peer]) {
-            following.spawn(Arc::clone(tls).reload_on_change());
+            reloaders.spawn(Arc::clone(tls).reload_on_change());
         }
         Ok(Self {
             client,
             peer,
             skip_peer_san_check: config.peer_tls.skip_san_check,
             names_users: config.client_tls.client_cert_auth,
-            _following: following,
+            _reloaders: reloaders,
         })
     }
 
@@ -75,10 +81,10 @@ impl MemberTls {
     }
 
     /// The mode of a client listener: plain, TLS, or both.
-    pub fn client_tls_mode(&self, plain: bool, secure: bool) -> TlsMode {
+    pub fn client_tls_mode(&self, accepts_plain: bool, accepts_tls: bool) -> TlsMode {
         let acceptor =
             |tls: &Arc<Tls>| Acceptor::new(Arc::clone(tls), false).naming_users(self.names_users);
-        match (&self.client, plain, secure) {
+        match (&self.client, accepts_plain, accepts_tls) {
             (Some(tls), false, true) => TlsMode::Tls(acceptor(tls)),
             (Some(tls), true, true) => TlsMode::Both(acceptor(tls)),
             _ => TlsMode::Plain,
@@ -95,9 +101,9 @@ impl MemberTls {
     }
 
     /// The mode of a peer listener: plain, TLS, or both.
-    pub fn peer_tls_mode(&self, plain: bool, secure: bool) -> TlsMode {
+    pub fn peer_tls_mode(&self, accepts_plain: bool, accepts_tls: bool) -> TlsMode {
         let acceptor = || Acceptor::new(Arc::clone(&self.peer), !self.skip_peer_san_check);
-        match (plain, secure) {
+        match (accepts_plain, accepts_tls) {
             (false, true) => TlsMode::Tls(acceptor()),
             (true, true) => TlsMode::Both(acceptor()),
             _ => TlsMode::Plain,
@@ -110,14 +116,15 @@ fn load_tls(
     name: &'static str,
     security: &Security,
     listeners: &[Url],
-    called: ExpectedName,
+    peer_name: ExpectedName,
 ) -> anyhow::Result<Arc<Tls>> {
     let pair = |pair: &config::KeyPair| Pair {
         certificate: pair.certificate.clone(),
         key: pair.key.clone(),
     };
     let limits = &config.tls;
-    let version = |is: bool, version: Version| is.then_some(version);
+    let version = |is_set: bool, version: Version| is_set.then_some(version);
+
     let options = Options {
         certificate: if security.self_signed_pair {
             let folder = config.data_dir.join(SELF_MADE).join(name);
@@ -140,11 +147,12 @@ fn load_tls(
             _ => Allowed::All,
         },
         insecure_skip_verify: security.self_signed_pair,
-        expected_name: called,
+        expected_name: peer_name,
         min_version: version(limits.min_is_13, Version::Tls13).unwrap_or_default(),
         max_version: version(limits.max_is_12, Version::Tls12),
         cipher_suites: limits.cipher_suites.clone(),
     };
+
     if options.certificate.is_some() {
         info!(
             "tls-info" = describe_options(&options),

@@ -9,7 +9,7 @@ use crate::addresses;
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// The settings that are logged again when all ports are served.
-pub(crate) const SERVED: [&str; 5] = [
+pub(crate) const URL_SETTINGS: [&str; 5] = [
     "initial-advertise-peer-urls",
     "listen-peer-urls",
     "advertise-client-urls",
@@ -22,11 +22,12 @@ pub(crate) const SERVED: [&str; 5] = [
 pub(crate) fn effective_settings(config: &Config, initialized: bool) -> Map<String, Value> {
     let dir = |path: &Path| json!(path.display().to_string());
     let wal_dir = dir(config.wal_dir.as_deref().unwrap_or(Path::new("")));
-    let cluster = config.initial_cluster.iter();
-    let cluster: Vec<String> = cluster
+    let cluster: Vec<String> = config
+        .initial_cluster
+        .iter()
         .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")))
         .collect();
-    let founding = |text: &str| json!(if initialized { "" } else { text });
+    let bootstrap_flag = |text: &str| json!(if initialized { "" } else { text });
     let (mode, retention) = match config.auto_compaction {
         None => ("periodic", Duration::ZERO),
         Some(AutoCompaction::Periodic(time)) => ("periodic", time),
@@ -35,9 +36,11 @@ pub(crate) fn effective_settings(config: &Config, initialized: bool) -> Map<Stri
             ("revision", Duration::from_nanos(count.unsigned_abs()))
         }
     };
-    let election = config.heartbeat * u32::try_from(config.election_ticks).unwrap_or(u32::MAX);
+    let election_timeout =
+        config.heartbeat * u32::try_from(config.election_ticks).unwrap_or(u32::MAX);
     let quota = state::cost::quota(config.quota_bytes).unwrap_or(config.quota_bytes);
     let local = addresses::local_address(config).map(|address| address.to_string());
+
     let settings = [
         ("etcd-version", json!(state::version::SERVER.to_string())),
         ("cairn-version", json!(env!("CARGO_PKG_VERSION"))),
@@ -50,7 +53,7 @@ pub(crate) fn effective_settings(config: &Config, initialized: bool) -> Map<Stri
         ("member-dir", dir(&config.data_dir.join("member"))),
         ("force-new-cluster", json!(config.force_new_cluster)),
         ("heartbeat-interval", format_duration(config.heartbeat)),
-        ("election-timeout", format_duration(election)),
+        ("election-timeout", format_duration(election_timeout)),
         (
             "initial-election-tick-advance",
             json!(config.election_tick_advance),
@@ -65,12 +68,15 @@ pub(crate) fn effective_settings(config: &Config, initialized: bool) -> Map<Stri
         ("local-address", json!(local.unwrap_or_default())),
         ("cors", json!(config.cors)),
         ("host-whitelist", json!(config.host_whitelist)),
-        ("initial-cluster", founding(&cluster.join(","))),
+        ("initial-cluster", bootstrap_flag(&cluster.join(","))),
         (
             "initial-cluster-state",
             json!(if config.join { "existing" } else { "new" }),
         ),
-        ("initial-cluster-token", founding(&config.cluster_token)),
+        (
+            "initial-cluster-token",
+            bootstrap_flag(&config.cluster_token),
+        ),
         ("quota-backend-bytes", json!(quota)),
         ("max-request-bytes", json!(config.max_request_bytes)),
         (
@@ -93,14 +99,15 @@ pub(crate) fn effective_settings(config: &Config, initialized: bool) -> Map<Stri
         ),
         ("max-learners", json!(config.max_learners)),
     ];
+
     let mut settings: Map<String, Value> = settings
         .map(|(name, value)| (name.to_owned(), value))
         .into_iter()
         .collect();
-    if let Some(every) = config.compact_hash_check_time {
+    if let Some(interval) = config.compact_hash_check_time {
         settings.insert(
             "compact-check-time-interval".to_owned(),
-            format_duration(every),
+            format_duration(interval),
         );
     }
     if let Some(Discovery::Registry(registry)) = &config.discovery {
@@ -113,8 +120,9 @@ pub(crate) fn effective_settings(config: &Config, initialized: bool) -> Map<Stri
 
 /// Selects some settings for another log line.
 pub(crate) fn select(settings: &Map<String, Value>, names: &[&str]) -> Map<String, Value> {
-    let names = names.iter().map(|&name| name.to_owned());
     names
+        .iter()
+        .map(|&name| name.to_owned())
         .filter_map(|name| settings.get(&name).cloned().map(|value| (name, value)))
         .collect()
 }
@@ -129,14 +137,20 @@ fn urls(urls: &[Url]) -> Value {
 
 /// The feature gates that differ from their defaults.
 fn changed_gates(gates: &[(&str, &str, bool)]) -> String {
-    let changed = gates.iter().filter(|(name, stage, open)| {
-        // `AllAlpha` and `AllBeta` are off by default.
-        let default = *stage == "BETA" && !name.starts_with("All");
-        *open != default
-    });
-    let changed: BTreeMap<&str, bool> = changed.map(|(name, _, open)| (*name, *open)).collect();
-    let changed = changed.iter().map(|(name, open)| format!("{name}={open}"));
-    changed.collect::<Vec<_>>().join(",")
+    let changed: BTreeMap<&str, bool> = gates
+        .iter()
+        .filter(|(name, stage, is_enabled)| {
+            // `AllAlpha` and `AllBeta` are off by default.
+            let default = *stage == "BETA" && !name.starts_with("All");
+            *is_enabled != default
+        })
+        .map(|(name, _, is_enabled)| (*name, *is_enabled))
+        .collect();
+    changed
+        .iter()
+        .map(|(name, is_enabled)| format!("{name}={is_enabled}"))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// Formats a duration as Go does.
@@ -163,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_written_as_in_go() {
+    fn durations_are_formatted_as_in_go() {
         for (millis, expected) in [
             (0, "0s"),
             (100, "100ms"),

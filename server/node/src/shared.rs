@@ -5,7 +5,7 @@ use std::{
     error::Error as StdError,
     path::PathBuf,
     sync::{
-        Arc, Mutex as StdMutex, OnceLock,
+        Arc, Mutex as StdMutex, MutexGuard as StdMutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
         mpsc::Sender,
     },
@@ -14,6 +14,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use budget::Budget;
+use config::Config;
 use consensus::{Role, SoftState};
 use datadir::failure::Failure;
 use engine::RocksEngine;
@@ -24,7 +25,7 @@ use rustc_hash::FxHashMap;
 use state::{Error, Lessor, Published, Reply, ids::RequestIds};
 use tls::Tls;
 use tokio::sync::{Semaphore, oneshot, watch};
-use wal::{OsVfs, Reader};
+use wal::{Metadata, OsVfs, Reader};
 
 use super::{
     apply::ApplyInput, auth::Access, inbox::Inbox, journal::Journal, peers, raft::RaftQueue,
@@ -34,15 +35,17 @@ use super::{
 /// The engine snapshot that readers hold.
 pub(crate) type Snapshot = <RocksEngine as Engine>::Snapshot;
 /// Maximum bytes of peer messages queued for raft. Beyond that, peer streams are not read.
-pub(crate) const STEP_BYTES: usize = 64 << 20;
+pub(crate) const PEER_QUEUE_BYTES: usize = 64 << 20;
 /// Bytes for each permit of that budget.
-pub(crate) const STEP_UNIT: usize = 1 << 10;
+pub(crate) const PEER_QUEUE_PERMIT_BYTES: usize = 1 << 10;
 /// As in etcd, a leader trusts its own leadership unless raft has been stalled for more than this many ticks.
 const ACTIVE_TICKS: u32 = 3;
 /// New requests are refused while more committed entries than this are unapplied, as in etcd.
 pub(crate) const MAX_APPLY_GAP: u64 = 5000;
 /// The limit for lease revocations, which free resources, with the feature gate `PriorityRequest`.
 pub(crate) const MAX_PRIORITY_GAP: u64 = 2 * MAX_APPLY_GAP;
+/// A fragment of a watch response may exceed the maximum request size by this much, as in etcd.
+const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 
 type Waiter = oneshot::Sender<Result<Reply, Error>>;
 
@@ -55,7 +58,7 @@ pub(crate) struct Settings {
     pub advertise_client: Vec<String>,
     pub advertise_peer: Vec<String>,
     pub tick: Duration,
-    pub election: Duration,
+    pub election_timeout: Duration,
     pub max_request_bytes: usize,
     pub max_txn_ops: usize,
     pub max_concurrent_streams: u32,
@@ -74,10 +77,42 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    pub fn new(config: &Config, ids: &Metadata, election_timeout: Duration) -> Self {
+        Self {
+            member_id: ids.node_id,
+            cluster_id: ids.cluster_id,
+            name: config.name.clone(),
+            advertise_client: config.advertise_client.clone(),
+            advertise_peer: config.advertise_peer.clone(),
+            tick: config.heartbeat,
+            election_timeout,
+            max_request_bytes: config.max_request_bytes,
+            max_txn_ops: config.max_txn_ops,
+            max_concurrent_streams: config.max_concurrent_streams,
+            quota_bytes: config.quota_bytes,
+            strict_reconfig: config.strict_reconfig,
+            fast_lease_keep_alive: config.fast_lease_keep_alive,
+            priority_request: config.priority_request,
+            stop_service_on_defrag: config.stop_service_on_defrag,
+            slow: api::SlowThresholds {
+                unary: config.warning_unary_request,
+                apply: config.warning_apply,
+            },
+            feature_gates: config.feature_gates.clone(),
+            peer_read_timeout: config.raft_read_timeout,
+        }
+    }
+
     /// The request timeout: time for the disk and for two elections, as in etcd.
     pub fn request_timeout(&self) -> Duration {
-        Duration::from_secs(5) + 2 * self.election
+        Duration::from_secs(5) + 2 * self.election_timeout
     }
+}
+
+/// The minimum lease TTL, as in etcd: 1.5 election timeouts, rounded up to whole seconds.
+pub(crate) fn min_lease_ttl(election_timeout: Duration) -> i64 {
+    let millis = i64::try_from((election_timeout * 3 / 2).as_millis()).unwrap_or(i64::MAX);
+    millis / 1000 + i64::from(millis % 1000 != 0)
 }
 
 /// The last known raft state. The fields are independent, and readers need no consistent set.
@@ -131,12 +166,12 @@ pub(crate) struct Shared {
     pub inbox: Inbox,
     /// The memory budget for clients.
     pub budget: Budget,
-    pub step_budget: Arc<Semaphore>,
+    pub peer_queue_budget: Arc<Semaphore>,
     transport: OnceLock<Arc<Transport>>,
     /// The revision up to which compacted rows are deleted and their hash is stored.
     pub compacted: watch::Sender<i64>,
     /// The reason, once the node must stop.
-    pub ended: watch::Sender<Option<StopReason>>,
+    pub stop_reason: watch::Sender<Option<StopReason>>,
     request_ids: Mutex<RequestIds>,
     waiters: Mutex<FxHashMap<u64, Waiter>>,
     applied_waiters: Mutex<BTreeMap<u64, Vec<oneshot::Sender<()>>>>,
@@ -146,8 +181,8 @@ pub(crate) struct Shared {
 /// Why a node stops.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StopReason {
-    /// Shutdown was requested.
-    Asked,
+    /// SIGINT or SIGTERM requested a shutdown.
+    Signal,
     /// It was removed from the cluster.
     Removed,
     /// A fatal error occurred.
@@ -182,11 +217,12 @@ impl Shared {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
         let now_ms = since_epoch.unwrap_or_default().as_millis() as u64;
         let view = &parts.published.view;
-        let fragment = parts.settings.max_request_bytes + (512 << 10);
+        let fragment_bytes = parts.settings.max_request_bytes + GRPC_OVERHEAD_BYTES;
+
         Self {
             request_ids: Mutex::new(RequestIds::new(parts.settings.member_id, now_ms)),
             applied: AtomicU64::new(parts.published.applied.index),
-            watches: Watches::new(view.revision(), fragment, parts.budget.event_bytes()),
+            watches: Watches::new(view.revision(), fragment_bytes, parts.budget.event_bytes()),
             compacted: watch::Sender::new(view.compact_revision()),
             auth_enabled: AtomicBool::new(parts.published.auth.is_enabled()),
             access: parts.access,
@@ -217,9 +253,9 @@ impl Shared {
             meter: Arc::new(api::Meter::new(parts.extensive_metrics)),
             inbox: Inbox::default(),
             budget: parts.budget,
-            step_budget: Arc::new(Semaphore::new(STEP_BYTES / STEP_UNIT)),
+            peer_queue_budget: Arc::new(Semaphore::new(PEER_QUEUE_BYTES / PEER_QUEUE_PERMIT_BYTES)),
             transport: OnceLock::new(),
-            ended: watch::Sender::new(None),
+            stop_reason: watch::Sender::new(None),
             waiters: Mutex::default(),
             applied_waiters: Mutex::default(),
             origin,
@@ -239,8 +275,12 @@ impl Shared {
             self.auth_enabled.store(false, Ordering::Release);
         }
         if enabled && (!before.auth.is_enabled() || before.auth.revision() != revision) {
-            self.watches.auth_changed();
+            self.watches.notify_auth_change();
         }
+    }
+
+    pub fn lock_lessor(&self) -> StdMutexGuard<'_, Lessor> {
+        self.lessor.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The limiter, with `--cairn-limits-file`.
@@ -293,19 +333,19 @@ impl Shared {
     }
 
     /// Stops the node after an error that makes its responses unreliable.
-    pub fn fail_node(&self, why: impl Into<Box<dyn StdError + Send + Sync>>) {
-        let why: Box<dyn StdError + Send + Sync> = why.into();
-        self.stop_node(StopReason::Fatal(Failure::of(&*why)));
+    pub fn fail_node(&self, reason: impl Into<Box<dyn StdError + Send + Sync>>) {
+        let reason: Box<dyn StdError + Send + Sync> = reason.into();
+        self.stop_node(StopReason::Fatal(Failure::of(&*reason)));
     }
 
     /// Stops the node. The first reason wins.
-    pub fn stop_node(&self, why: StopReason) {
-        self.ended.send_if_modified(|ended| {
-            let first = ended.is_none();
-            if first {
-                *ended = Some(why);
+    pub fn stop_node(&self, reason: StopReason) {
+        self.stop_reason.send_if_modified(|stop_reason| {
+            let is_first = stop_reason.is_none();
+            if is_first {
+                *stop_reason = Some(reason);
             }
-            first
+            is_first
         });
     }
 
@@ -317,7 +357,7 @@ impl Shared {
             shared: self,
             id,
             reply: Some(reply),
-            counted: false,
+            counts_failure: false,
         }
     }
 
@@ -333,16 +373,17 @@ impl Shared {
 
     /// Sends replies to their waiters.
     pub fn send_replies(&self, replies: Vec<(u64, Result<Reply, Error>)>) {
-        let mut answered = Vec::with_capacity(replies.len());
+        let mut deliveries = Vec::with_capacity(replies.len());
         {
             let mut waiters = self.waiters.lock();
             for (id, reply) in replies {
                 if let Some(waiter) = waiters.remove(&id) {
-                    answered.push((waiter, reply));
+                    deliveries.push((waiter, reply));
                 }
             }
         }
-        for (waiter, reply) in answered {
+
+        for (waiter, reply) in deliveries {
             // A caller that has given up needs no answer.
             let _ = waiter.send(reply);
         }
@@ -353,7 +394,10 @@ impl Shared {
         self.applied.store(index, Ordering::Release);
         let reached = {
             let mut waiters = self.applied_waiters.lock();
-            if waiters.first_key_value().is_none_or(|(at, _)| *at > index) {
+            if waiters
+                .first_key_value()
+                .is_none_or(|(first, _)| *first > index)
+            {
                 return;
             }
             let later = waiters.split_off(&(index + 1));
@@ -376,9 +420,9 @@ impl Shared {
                 return;
             }
             let (waiter, reached) = oneshot::channel();
-            let at = waiters.entry(index).or_default();
-            at.retain(|waiter| !waiter.is_closed());
-            at.push(waiter);
+            let at_index = waiters.entry(index).or_default();
+            at_index.retain(|waiter| !waiter.is_closed());
+            at_index.push(waiter);
             reached
         };
         let _ = reached.await;
@@ -432,9 +476,9 @@ impl Shared {
     }
 
     /// The error for a request that started at `began` and timed out.
-    pub fn timeout_since(&self, began: Duration) -> Error {
+    pub fn timeout_error(&self, began: Duration) -> Error {
         let elected = Duration::from_millis(self.raft.leader_elected_ms.load(Ordering::Acquire));
-        let lost = elected.saturating_sub(2 * self.settings.election);
+        let lost = elected.saturating_sub(2 * self.settings.election_timeout);
         if began > lost && began < elected {
             return Error::TimeoutDueToLeaderFail;
         }
@@ -453,14 +497,14 @@ pub(crate) struct ReplyWaiter<'a> {
     /// `None` once the reply has arrived.
     reply: Option<oneshot::Receiver<Result<Reply, Error>>>,
     /// Whether dropping it early counts as a failed proposal.
-    counted: bool,
+    counts_failure: bool,
 }
 
 impl ReplyWaiter<'_> {
     /// Counts a failed proposal if the waiter is dropped early. etcd does that for requests, but not for membership
     /// changes.
     pub fn count_failure_on_drop(mut self) -> Self {
-        self.counted = true;
+        self.counts_failure = true;
         self
     }
 
@@ -483,7 +527,7 @@ impl Drop for ReplyWaiter<'_> {
         if self.reply.is_some() {
             self.shared.waiters.lock().remove(&self.id);
             let failed = &self.shared.counters.failed_proposals;
-            failed.fetch_add(u64::from(self.counted), Ordering::Relaxed);
+            failed.fetch_add(u64::from(self.counts_failure), Ordering::Relaxed);
         }
     }
 }

@@ -22,7 +22,7 @@ use x509_cert::{
 };
 
 /// How often the key files are checked for changes.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a key file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -32,7 +32,7 @@ pub(crate) struct Signer {
     algorithm: Algorithm,
     keys: ArcSwap<Keys>,
     /// The digest of the files at the last check, whether or not they were usable.
-    seen: Mutex<[u8; 32]>,
+    last_digest: Mutex<[u8; 32]>,
 }
 
 struct Keys {
@@ -61,14 +61,14 @@ impl Signer {
             options: options.clone(),
             algorithm,
             keys: ArcSwap::from_pointee(keys),
-            seen: Mutex::new(files.digest()),
+            last_digest: Mutex::new(files.digest()),
         })
     }
 
     /// Reloads the key files when they change. Tokens of a replaced key become invalid, so clients log in again.
     pub async fn reload_on_change(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let signer = Arc::clone(&self);
             // It only fails when the process ends.
             let _ = tokio::task::spawn_blocking(move || signer.refresh()).await;
@@ -77,7 +77,7 @@ impl Signer {
 
     /// Loads changed keys. If they are unusable, for example half of a new pair, the old keys stay in use.
     fn refresh(&self) {
-        let refused = |error: &anyhow::Error| {
+        let log_unusable = |error: &anyhow::Error| {
             warn!(
                 error = format_error(error),
                 "could not use the new JWT keys; the old ones stay in use"
@@ -87,14 +87,14 @@ impl Signer {
             Ok(files) => files,
             Err(error) => {
                 // Log it only once.
-                if std::mem::take(&mut *self.seen.lock()) != [0; 32] {
-                    refused(&error);
+                if std::mem::take(&mut *self.last_digest.lock()) != [0; 32] {
+                    log_unusable(&error);
                 }
                 return;
             }
         };
-        let found = files.digest();
-        if std::mem::replace(&mut *self.seen.lock(), found) == found {
+        let digest = files.digest();
+        if std::mem::replace(&mut *self.last_digest.lock(), digest) == digest {
             return;
         }
         match Keys::parse(self.algorithm, &files) {
@@ -102,7 +102,7 @@ impl Signer {
                 self.keys.store(Arc::new(keys));
                 info!(method = self.options.method, "reloaded the JWT keys");
             }
-            Err(error) => refused(&error),
+            Err(error) => log_unusable(&error),
         }
     }
 
@@ -167,8 +167,9 @@ fn time_claim(claims: &Value, name: &str) -> anyhow::Result<Option<f64>> {
     let Some(value) = claims.get(name) else {
         return Ok(None);
     };
-    let seconds = value.as_f64();
-    let seconds = seconds.with_context(|| format!("{name} is no number"))?;
+    let seconds = value
+        .as_f64()
+        .with_context(|| format!("{name} is no number"))?;
     Ok((seconds != 0.0).then(|| seconds.trunc()))
 }
 
@@ -285,9 +286,9 @@ mod tests {
     }
 
     #[test]
-    fn a_signed_token_is_good_until_its_time_is_over() {
+    fn token_is_valid_until_expiry() {
         let folder = tempfile::tempdir().unwrap();
-        let signer = Signer::load(&options("HS256", folder.path(), "of two")).unwrap();
+        let signer = Signer::load(&options("HS256", folder.path(), "shared secret")).unwrap();
         let token = signer.sign("ann", 7, NOW).unwrap();
         let ann = AuthInfo {
             username: "ann".to_owned(),
@@ -300,16 +301,19 @@ mod tests {
         );
         let late = signer.read(&token, NOW + Duration::from_secs(60));
         assert!(late.unwrap_err().to_string().contains("expired"));
+
         // What etcd signs.
         let claims = token.split('.').nth(1).unwrap();
         let claims = URL_SAFE_NO_PAD.decode(claims).unwrap();
         assert_eq!(claims, br#"{"exp":1000060,"revision":7,"username":"ann"}"#);
+
+        // No truncated token is valid, and none with a flipped bit.
         for cut in 0..token.len() {
             signer.read(&token[..cut], NOW).unwrap_err();
-            let mut other = token.clone().into_bytes();
-            other[cut] ^= 1;
-            if let Ok(other) = String::from_utf8(other) {
-                signer.read(&other, NOW).unwrap_err();
+            let mut flipped = token.clone().into_bytes();
+            flipped[cut] ^= 1;
+            if let Ok(flipped) = String::from_utf8(flipped) {
+                signer.read(&flipped, NOW).unwrap_err();
             }
         }
     }
@@ -317,9 +321,9 @@ mod tests {
     #[test]
     fn a_token_cannot_choose_its_method() {
         let folder = tempfile::tempdir().unwrap();
-        let long = Signer::load(&options("HS512", folder.path(), "of two")).unwrap();
+        let long = Signer::load(&options("HS512", folder.path(), "shared secret")).unwrap();
         let token = long.sign("root", 1, NOW).unwrap();
-        let short = Signer::load(&options("HS256", folder.path(), "of two")).unwrap();
+        let short = Signer::load(&options("HS256", folder.path(), "shared secret")).unwrap();
         let error = short.read(&token, NOW).unwrap_err();
         assert!(error.to_string().contains("another method"), "{error}");
         let none = URL_SAFE_NO_PAD.encode(r#"{"alg":"none","typ":"JWT"}"#);
@@ -328,9 +332,9 @@ mod tests {
     }
 
     #[test]
-    fn claims_are_read_as_etcd_reads_them() {
+    fn claims_are_parsed_as_in_etcd() {
         let folder = tempfile::tempdir().unwrap();
-        let signer = Signer::load(&options("HS256", folder.path(), "of two")).unwrap();
+        let signer = Signer::load(&options("HS256", folder.path(), "shared secret")).unwrap();
         let read = |claims: &str| {
             let token = sign_claims(&signer, claims);
             signer.read(&token, NOW).map(|user| user.revision)
@@ -360,34 +364,36 @@ mod tests {
 
     /// Covers arbitrary signed contents, and arbitrary text in place of a token.
     #[test]
-    fn arbitrary_tokens_are_refused_or_read() {
+    fn arbitrary_tokens_cause_no_panic() {
         use rand::{Rng, SeedableRng, rngs::StdRng};
         let folder = tempfile::tempdir().unwrap();
-        let signer = Signer::load(&options("HS256", folder.path(), "of two")).unwrap();
+        let signer = Signer::load(&options("HS256", folder.path(), "shared secret")).unwrap();
         let claims = r#"{"username":"a","revision":-1e308,"exp":1e999,"nbf":[{"\ud800":null}]}"#;
         let mut random = StdRng::seed_from_u64(5);
-        let mut change = |text: &str| {
+
+        let mut mutate = |text: &str| {
             let mut bytes = text.as_bytes().to_vec();
             for _ in 0..random.random_range(0..4) {
-                let at = random.random_range(0..bytes.len());
+                let index = random.random_range(0..bytes.len());
                 match random.random_range(0..3) {
-                    0 => bytes[at] = random.random(),
-                    1 => bytes.insert(at, b"\"\\{}[],:.0e-"[random.random_range(0..12)]),
-                    _ => bytes.truncate(at.max(1)),
+                    0 => bytes[index] = random.random(),
+                    1 => bytes.insert(index, b"\"\\{}[],:.0e-"[random.random_range(0..12)]),
+                    _ => bytes.truncate(index.max(1)),
                 }
             }
             bytes
         };
+
         for _ in 0..20_000 {
-            let token = sign_claims(&signer, change(claims));
+            let token = sign_claims(&signer, mutate(claims));
             let _ = signer.read(&token, NOW);
-            let token = String::from_utf8_lossy(&change(&token)).into_owned();
+            let token = String::from_utf8_lossy(&mutate(&token)).into_owned();
             let _ = signer.read(&token, NOW);
         }
     }
 
     #[test]
-    fn new_keys_come_into_use() {
+    fn changed_key_file_is_reloaded() {
         let folder = tempfile::tempdir().unwrap();
         let options = options("HS256", folder.path(), "old");
         let signer = Signer::load(&options).unwrap();

@@ -17,12 +17,12 @@ use tower::ServiceExt;
 
 /// The router of the metrics port. It switches to the node's router after the start. Clones share their state.
 #[derive(Clone)]
-pub(crate) struct Front {
+pub(crate) struct StartupRouter {
     node: Arc<ArcSwapOption<Router>>,
     wait_reason: Arc<ArcSwap<String>>,
 }
 
-impl Front {
+impl StartupRouter {
     /// Creates the router in the starting state.
     pub fn new() -> Self {
         Self {
@@ -32,42 +32,42 @@ impl Front {
     }
 
     /// Sets the reason why the member is not ready yet.
-    pub fn set_wait_reason(&self, why: &str) {
-        self.wait_reason.store(Arc::new(why.to_owned()));
+    pub fn set_wait_reason(&self, reason: &str) {
+        self.wait_reason.store(Arc::new(reason.to_owned()));
     }
 
     /// Serves `router` from now on.
-    pub fn open(&self, router: Router) {
+    pub fn forward_to(&self, router: Router) {
         self.node.store(Some(Arc::new(router)));
     }
 
     /// A router for the port.
     pub fn router(&self) -> Router {
-        let front = self.clone();
+        let this = self.clone();
         Router::new().fallback(move |request: Request| async move {
-            match front.node.load_full() {
+            match this.node.load_full() {
                 Some(router) => {
                     let router = Router::clone(&router);
                     let served = router.oneshot(request).await;
                     served.unwrap_or_else(|never| match never {})
                 }
-                None => front.respond_while_waiting(request.uri().path()),
+                None => this.respond_while_waiting(request.uri().path()),
             }
         })
     }
 
     fn respond_while_waiting(&self, path: &str) -> Response {
-        let why = self.wait_reason.load();
+        let reason = self.wait_reason.load();
         let body = match path {
             "/livez" => return "ok\n".into_response(),
             // An empty page, so that a waiting member is not reported as down.
             "/metrics" => {
                 return ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], "").into_response();
             }
-            "/health" => format!("{{\"health\":\"false\",\"reason\":{}}}\n", json!(**why)),
+            "/health" => format!("{{\"health\":\"false\",\"reason\":{}}}\n", json!(**reason)),
             // The format of etcd's health checks.
-            "/readyz" => format!("[-]started failed: {why}\n\n"),
-            _ => format!("{why}\n"),
+            "/readyz" => format!("[-]started failed: {reason}\n\n"),
+            _ => format!("{reason}\n"),
         };
         (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
     }

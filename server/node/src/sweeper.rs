@@ -38,7 +38,7 @@ pub(crate) fn run(shared: &Arc<Shared>, jobs: &Receiver<Job>) {
 }
 
 fn sweep(shared: &Shared, mut job: Job) -> Result<(), mvcc::Error> {
-    let mut pace = Pace::of_writes(shared);
+    let mut pace = Pace::for_writes(shared);
     loop {
         let step = job.sweep.read_step(&job.rows)?;
         let is_last = step.is_last();

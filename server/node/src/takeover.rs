@@ -20,7 +20,7 @@ use state::{
 use tracing::{info, warn};
 use wal::{LogSummary, OsVfs, Reader, SnapshotMark, Wal};
 
-use super::{auth, bootstrap, open::FOUNDING_TERM};
+use super::{auth, bootstrap, open::BOOTSTRAP_TERM};
 
 /// Bytes of entries that are read at once.
 const BATCH_BYTES: usize = 4 << 20;
@@ -42,29 +42,29 @@ pub(super) struct OldMember {
     members: Members,
 }
 
-/// Checks the data that an etcd left, whose database ends with `left`. Returns the member if it must be converted, and
+/// Checks the data that an etcd left, whose database ends with `etcd_applied`. Returns the member if it must be converted, and
 /// `None` if the normal start can use the data.
 ///
 /// # Errors
 /// The data cannot be taken over. The error says what to do instead.
 pub(super) async fn inspect(
     config: &Config,
-    places: &DataPaths,
-    left: Option<Applied>,
+    paths: &DataPaths,
+    etcd_applied: Option<Applied>,
     client: &peer::Client,
 ) -> anyhow::Result<Option<OldMember>> {
-    let has_engine = places.engines().exists();
-    if has_engine && !places.database().exists() {
+    let has_engine = paths.engines().exists();
+    if has_engine && !paths.database().exists() {
         return Ok(None);
     }
-    let (listed, stored_version) = match left {
-        Some(_) => database::cluster_of(&places.database())?,
+    let (listed, stored_version) = match etcd_applied {
+        Some(_) => database::cluster_of(&paths.database())?,
         None => (Members::default(), None),
     };
-    let applied = left.map_or(0, |left| left.index);
+    let applied = etcd_applied.map_or(0, |applied| applied.index);
     let data = config.data_dir.display();
 
-    let (summary, log) = match read_log(places, applied) {
+    let (summary, log) = match read_log(paths, applied) {
         Ok(read) => read,
         // The normal start would install a snapshot that was received, with the sender's list of members.
         Err(wal::Error::SnapshotNotFound { .. } | wal::Error::Gap { .. })
@@ -76,14 +76,14 @@ pub(super) async fn inspect(
         Err(wal::Error::SnapshotNotFound { .. } | wal::Error::Gap { .. }) => return Ok(None),
         Err(error) => {
             return Err(error)
-                .with_context(|| format!("could not open the log {}", places.log.display()));
+                .with_context(|| format!("could not open the log {}", paths.log.display()));
         }
     };
     let survey = survey(&log, summary.start, summary.last, applied)?;
 
     let version = survey.cluster_version.or(stored_version);
-    let lacks_term = left.is_some_and(|left| left.term == 0);
-    let had_leader = log.term(summary.last) > Some(FOUNDING_TERM);
+    let lacks_term = etcd_applied.is_some_and(|applied| applied.term == 0);
+    let had_leader = log.term(summary.last) > Some(BOOTSTRAP_TERM);
     let must_convert = match version {
         // A restore keeps the version of the snapshot's cluster. It says nothing about the new one.
         _ if !had_leader => lacks_term,
@@ -91,16 +91,16 @@ pub(super) async fn inspect(
         _ => lacks_term || survey.has_v2_request,
     };
     if must_convert {
-        let members = admit_old(config, places, &summary, &survey, version, applied)?;
+        let members = check_convertible(config, paths, &summary, &survey, version, applied)?;
         return Ok(Some(OldMember {
-            database: left.map(|_| places.database()),
+            database: etcd_applied.map(|_| paths.database()),
             applied,
             members,
         }));
     }
 
     if !has_engine
-        && let Some(snapshot) = snapshot_at(places, summary.start)?
+        && let Some(snapshot) = snapshot_at(paths, summary.start)?
         && let Some(id) = survey.misfiled_member(&snapshot, &listed)
     {
         bail!(
@@ -118,10 +118,10 @@ pub(super) async fn inspect(
 
 /// Reads the log from the newest snapshot record up to `applied` that has a `.snap` file, as etcd does. The record of
 /// an interrupted conversion has none.
-fn read_log(places: &DataPaths, applied: u64) -> Result<(LogSummary, Reader<OsVfs>), wal::Error> {
-    let read = |at_most| Wal::read(&OsVfs::new(), &places.log, at_most);
+fn read_log(paths: &DataPaths, applied: u64) -> Result<(LogSummary, Reader<OsVfs>), wal::Error> {
+    let read = |at_most| Wal::read(&OsVfs::new(), &paths.log, at_most);
     let mut found = read(applied)?;
-    while matches!(snapshot_at(places, found.0.start), Ok(None))
+    while matches!(snapshot_at(paths, found.0.start), Ok(None))
         && let Ok(older) = read(found.0.start.index - 1)
     {
         found = older;
@@ -134,9 +134,9 @@ fn is_old(version: Version) -> bool {
 }
 
 /// Checks that the data of an etcd before 3.6 can be converted without a loss, and returns its members.
-fn admit_old(
+fn check_convertible(
     config: &Config,
-    places: &DataPaths,
+    paths: &DataPaths,
     log: &LogSummary,
     survey: &LogSurvey,
     version: Option<Version>,
@@ -154,14 +154,15 @@ fn admit_old(
         OLDEST_DATA.major_minor()
     );
 
-    let snapshot = snapshot_at(places, log.start)?.with_context(|| {
+    let snapshot = snapshot_at(paths, log.start)?.with_context(|| {
         let index = log.start.index;
         format!(
             "{refusal}: the .snap file of entry {index} is missing or damaged. {UPGRADE_OR_MOVE}"
         )
     })?;
-    let cluster = survey.old_cluster(&snapshot);
-    let cluster = cluster.map_err(|why| anyhow::anyhow!("{refusal}: {why}. {UPGRADE_OR_MOVE}"))?;
+    let cluster = survey
+        .old_cluster(&snapshot)
+        .map_err(|why| anyhow::anyhow!("{refusal}: {why}. {UPGRADE_OR_MOVE}"))?;
     let voters = cluster.members.conf_state().voters;
     ensure!(
         cluster.members.len() == 1 && voters == [log.metadata.node_id],
@@ -195,14 +196,15 @@ impl OldMember {
     pub fn convert(
         &self,
         config: &Config,
-        places: &DataPaths,
+        paths: &DataPaths,
         options: state::Options,
         wal: &mut Wal<OsVfs>,
     ) -> anyhow::Result<()> {
-        let (log, last) = (wal.reader(), wal.last_index());
+        let log = wal.reader();
+        let last = wal.last_index();
         let term_of = |index| {
-            let term = log.term(index);
-            term.with_context(|| format!("the log has no entry {index}"))
+            log.term(index)
+                .with_context(|| format!("the log has no entry {index}"))
         };
         info!(
             index = self.applied,
@@ -211,7 +213,7 @@ impl OldMember {
         );
 
         let source = self.database.as_deref().map(Source::open).transpose()?;
-        let engine = Arc::new(places.engines().draft_alone(last, source.as_ref())?);
+        let engine = Arc::new(paths.engines().draft_alone(last, source.as_ref())?);
         let term = source.map_or(Ok(0), |_| term_of(self.applied))?;
         takeover::set_term_and_members(Arc::clone(&engine), term, &self.members)?;
 
@@ -245,7 +247,7 @@ impl OldMember {
 /// # Errors
 /// The state's members are not raft's.
 pub(super) fn check_imported_members<S>(
-    places: &DataPaths,
+    paths: &DataPaths,
     wal: &Wal<OsVfs>,
     start: SnapshotMark,
     state: &Published<S>,
@@ -253,7 +255,7 @@ pub(super) fn check_imported_members<S>(
     if !state.cluster_version.is_some_and(is_old) {
         return Ok(());
     }
-    let Some(snapshot) = snapshot_at(places, start)? else {
+    let Some(snapshot) = snapshot_at(paths, start)? else {
         return Ok(());
     };
     let survey = survey(&wal.reader(), start, wal.last_index(), state.applied.index)?;
@@ -264,16 +266,16 @@ pub(super) fn check_imported_members<S>(
         "the data in {} was taken over from an etcd before 3.6, and disagrees with raft's configuration about member \
          {id:x}. If this member is alone, rename snap/db.superseded there to snap/db, and start again. Otherwise \
          remove it from the cluster, and delete its data directory",
-        places.folder().display()
+        paths.folder().display()
     )
 }
 
 /// The raft snapshot of a record in the log; `None` if it has no intact file, as after Cairn has truncated the log.
-fn snapshot_at(places: &DataPaths, mark: SnapshotMark) -> anyhow::Result<Option<Snapshot>> {
+fn snapshot_at(paths: &DataPaths, mark: SnapshotMark) -> anyhow::Result<Option<Snapshot>> {
     if mark.index == 0 {
         return Ok(Some(Snapshot::default()));
     }
-    let folder = places.snapshot_folder();
+    let folder = paths.snapshot_folder();
     snapshot::read_snap(mark, &folder)
         .with_context(|| format!("could not read a .snap file in {}", folder.display()))
 }
@@ -292,18 +294,18 @@ fn survey(
     Ok(survey)
 }
 
-/// Passes the entries after index `after`, up to `last`, to `take`.
+/// Passes the entries after index `after`, up to `last`, to `visit`.
 fn read_batches(
     log: &Reader<OsVfs>,
     mut after: u64,
     last: u64,
-    mut take: impl FnMut(Vec<Entry>) -> anyhow::Result<()>,
+    mut visit: impl FnMut(Vec<Entry>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     while after < last {
         let entries = log.read(after + 1, last + 1, BATCH_BYTES)?;
         ensure!(!entries.is_empty(), "the log has no entry {}", after + 1);
         after += entries.len() as u64;
-        take(entries)?;
+        visit(entries)?;
     }
     Ok(())
 }

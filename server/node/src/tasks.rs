@@ -28,20 +28,20 @@ use super::{
 };
 
 /// How often the leader scans for expired leases.
-const LEASE_SCAN: Duration = Duration::from_millis(500);
+const LEASE_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// A longer gap between two scans means that the process or the machine was paused.
-const PAUSE: Duration = Duration::from_secs(2);
+const MAX_SCAN_GAP: Duration = Duration::from_secs(2);
 /// How often the leader compares the cluster's version with its members'.
-const VERSION_CHECK: Duration = Duration::from_secs(4);
+const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Delay of the first check, so that a new cluster gets its version quickly.
-const FIRST_VERSION_CHECK: Duration = Duration::from_millis(100);
+const FIRST_VERSION_CHECK_DELAY: Duration = Duration::from_millis(100);
 /// How long a removed member keeps running.
 const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Delay between two attempts to publish this member's attributes.
-const PUBLISH_RETRY: Duration = Duration::from_millis(100);
+const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// How often watch streams are checked against their memory budget.
-const WATCHES_CHECK: Duration = Duration::from_secs(5);
+const WATCH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Starts all tasks. Dropping the set stops them. `progress` is the interval of progress notifications, for which each
 /// watch stream has its own timer.
@@ -59,33 +59,35 @@ pub(crate) fn spawn(shared: &Arc<Shared>, progress: Duration) -> JoinSet<()> {
 
 /// Proposes the revocation of leases that have expired by this leader's clock.
 async fn expire_leases(shared: Arc<Shared>) {
-    let mut ticks = interval(LEASE_SCAN);
+    let mut ticks = interval(LEASE_SCAN_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last = Instant::now();
     loop {
         ticks.tick().await;
         let pause = last.elapsed();
         last = Instant::now();
-        let (term, ended) = {
-            let mut lessor = super::lock_lessor(&shared);
+
+        let (term, expired) = {
+            let mut lessor = shared.lock_lessor();
             if !lessor.is_primary() {
                 continue;
             }
-            if pause > PAUSE {
+            if pause > MAX_SCAN_GAP {
                 // No client could renew a lease while this process was paused.
                 warn!(
                     ?pause,
                     "the process was paused; extending all leases by the pause"
                 );
-                lessor.extend_by_pause(pause - LEASE_SCAN);
+                lessor.extend_by_pause(pause - LEASE_SCAN_INTERVAL);
             }
             (
                 term_of_leases(&shared),
                 lessor.take_expired(shared.now(), REVOKES_PER_SCAN),
             )
         };
-        if !ended.is_empty() {
-            tokio::spawn(revoke(Arc::clone(&shared), term, ended));
+
+        if !expired.is_empty() {
+            tokio::spawn(revoke(Arc::clone(&shared), term, expired));
         }
     }
 }
@@ -99,22 +101,24 @@ fn term_of_leases(shared: &Shared) -> u64 {
 }
 
 /// Revokes leases that expired by the clock of the leader of `term`, if this member still is that leader.
-async fn revoke(shared: Arc<Shared>, term: u64, mut ended: Vec<i64>) {
+async fn revoke(shared: Arc<Shared>, term: u64, mut expired: Vec<i64>) {
     let backend = NodeBackend::new(Arc::clone(&shared));
-    let asked = async {
+    let confirm_leadership = async {
         backend.check_still_leader().await?;
         // A client may have revoked a lease meanwhile, and granted another one with the same ID.
-        backend.wait_granted().await
+        backend.wait_committed_applied().await
     };
-    if let Err(error) = asked.await {
+    if let Err(error) = confirm_leadership.await {
         warn!(%error, "expired leases are not revoked: another member may be the leader");
         return;
     }
+
     {
-        let lessor = super::lock_lessor(&shared);
-        ended.retain(|id| lessor.has_ended(*id));
+        let lessor = shared.lock_lessor();
+        expired.retain(|id| lessor.has_ended(*id));
     }
-    for id in ended {
+
+    for id in expired {
         let shared = Arc::clone(&shared);
         tokio::spawn(async move {
             let request = InternalRaftRequest {
@@ -148,49 +152,61 @@ async fn propose_as_leader(
 ) -> Result<Reply, Error> {
     // Act as root: a lease expires regardless of the permissions on its keys.
     let backend = NodeBackend::new(Arc::clone(shared));
-    let by = backend.identify(&api::Caller::server()).await?;
-    let id = backend.set_header(by.unwrap_or_default(), &mut request)?;
-    let (asked, began) = (state::request_type(&request), shared.now());
-    let waiting = shared.wait_for(id);
+    let user = backend.identify(&api::Caller::server()).await?;
+    let id = backend.set_header(user.unwrap_or_default(), &mut request)?;
+
+    let request_type = state::request_type(&request);
+    let began = shared.now();
+    let waiter = shared.wait_for(id);
     let data = request.encode_to_vec().into();
     let input = RaftInput::Decide(Decision { id, term, data });
     shared.to_raft.send(input)?;
-    let reply = timeout(shared.settings.request_timeout(), waiting.wait_for_reply()).await;
+    let reply = timeout(shared.settings.request_timeout(), waiter.wait_for_reply()).await;
+
     let took = shared.now().saturating_sub(began);
-    let through = !matches!(reply, Err(_) | Ok(Err(Error::Stopped | Error::NotLeader)));
-    shared.counters.record_request(asked, took, through);
+    let was_executed = !matches!(reply, Err(_) | Ok(Err(Error::Stopped | Error::NotLeader)));
+    shared
+        .counters
+        .record_request(request_type, took, was_executed);
     reply.unwrap_or(Err(Error::Timeout))
 }
 
 /// Replicates the remaining TTL of leases through the log, periodically.
 pub(crate) async fn checkpoint_leases(shared: Arc<Shared>) {
-    let mut ticks = interval(LEASE_SCAN);
+    let mut ticks = interval(LEASE_SCAN_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let (term, due) = {
-            let mut lessor = super::lock_lessor(&shared);
+            let mut lessor = shared.lock_lessor();
             let due = lessor.due_checkpoints(shared.now(), CHECKPOINTS_PER_ENTRY);
             (term_of_leases(&shared), due)
         };
         if due.is_empty() || !shared.is_leader() {
             continue;
         }
-        if let Err(error) = propose_as_leader(&shared, term, to_checkpoint(due)).await {
+        if let Err(error) = propose_as_leader(&shared, term, checkpoint_request(due)).await {
             warn!(%error, "could not checkpoint leases");
         }
     }
 }
 
 /// Replicates the remaining TTL of leases, in seconds. 0 clears the checkpoint.
-pub(crate) async fn checkpoint(shared: &Arc<Shared>, left: Vec<(i64, i64)>) -> Result<(), Error> {
+pub(crate) async fn checkpoint(
+    shared: &Arc<Shared>,
+    remaining_ttls: Vec<(i64, i64)>,
+) -> Result<(), Error> {
     let backend = NodeBackend::new(Arc::clone(shared));
-    backend.propose(to_checkpoint(left)).await.map(|_| ())
+    backend
+        .propose(checkpoint_request(remaining_ttls))
+        .await
+        .map(|_| ())
 }
 
-fn to_checkpoint(left: Vec<(i64, i64)>) -> InternalRaftRequest {
-    let checkpoints = left.into_iter();
-    let checkpoints = checkpoints.map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl });
+fn checkpoint_request(remaining_ttls: Vec<(i64, i64)>) -> InternalRaftRequest {
+    let checkpoints = remaining_ttls
+        .into_iter()
+        .map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl });
     InternalRaftRequest {
         lease_checkpoint: Some(LeaseCheckpointRequest {
             checkpoints: checkpoints.collect(),
@@ -201,14 +217,15 @@ fn to_checkpoint(left: Vec<(i64, i64)>) -> InternalRaftRequest {
 
 /// Raises the cluster version to the highest that all members support, or lowers it during a downgrade.
 async fn decide_versions(shared: Arc<Shared>) {
-    let mut wait = FIRST_VERSION_CHECK;
+    let mut wait = FIRST_VERSION_CHECK_DELAY;
     loop {
         tokio::time::sleep(wait).await;
-        wait = VERSION_CHECK;
+        wait = VERSION_CHECK_INTERVAL;
         if !shared.is_leader() {
-            wait = FIRST_VERSION_CHECK;
+            wait = FIRST_VERSION_CHECK_DELAY;
             continue;
         }
+
         let members = peers::versions(&shared).await;
         let (current, decided) = {
             let published = shared.published.load();
@@ -221,10 +238,11 @@ async fn decide_versions(shared: Arc<Shared>) {
         let Some(decided) = decided else {
             // A member may not have responded. Retry soon, so that a new cluster gets its version quickly.
             if current.is_none() {
-                wait = FIRST_VERSION_CHECK;
+                wait = FIRST_VERSION_CHECK_DELAY;
             }
             continue;
         };
+
         let request = InternalRaftRequest {
             cluster_version_set: Some(ClusterVersionSetRequest {
                 ver: decided.to_string(),
@@ -285,7 +303,7 @@ async fn catch_up(shared: Arc<Shared>) {
 /// Disconnects slow clients while watch streams or small responses exceed their memory budget. No caller waits for these.
 async fn disconnect_slow_watchers(shared: Arc<Shared>) {
     loop {
-        tokio::time::sleep(WATCHES_CHECK).await;
+        tokio::time::sleep(WATCH_CHECK_INTERVAL).await;
         if shared.watches.is_full() || shared.budget.small_response_bytes() > http2::MAX_SMALL_BYTES
         {
             shared.budget.disconnect_slow_clients().await;
@@ -299,6 +317,7 @@ pub(crate) async fn publish_attributes(shared: &Arc<Shared>) {
     if let Some(pause) = failpoint::BEFORE_PUBLISHING.pause() {
         tokio::time::sleep(pause).await;
     }
+
     let mut last_error = None;
     loop {
         let request = InternalRaftRequest {
@@ -321,8 +340,9 @@ pub(crate) async fn publish_attributes(shared: &Arc<Shared>) {
                 last_error = Some(error);
             }
         }
-        tokio::time::sleep(PUBLISH_RETRY).await;
+        tokio::time::sleep(PUBLISH_RETRY_DELAY).await;
     }
+
     info!(
         "local-member-id" = %format_args!("{:x}", settings.member_id),
         "published local member to cluster through raft"

@@ -40,8 +40,10 @@ pub(crate) async fn run(shared: Arc<Shared>, wal: Arc<Mutex<Wal<OsVfs>>>, policy
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let (node, wal, policy) = (Arc::clone(&shared), Arc::clone(&wal), policy.clone());
-        let result = tokio::task::spawn_blocking(move || truncate(&node, &wal, &policy));
+        let task_shared = Arc::clone(&shared);
+        let wal = Arc::clone(&wal);
+        let policy = policy.clone();
+        let result = tokio::task::spawn_blocking(move || truncate(&task_shared, &wal, &policy));
         match result.await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => shared.stop_node(StopReason::Fatal(Failure::from(&error))),
@@ -50,11 +52,16 @@ pub(crate) async fn run(shared: Arc<Shared>, wal: Arc<Mutex<Wal<OsVfs>>>, policy
     }
 }
 
-/// The first entry to keep: the oldest `wanted` one, but none before the size limit `within`. It is never after
+/// The first entry to keep: the oldest `needed` one, but none before the size limit `oldest_allowed`. It is never after
 /// `applied`, the engine's durable index.
-fn first_kept(applied: u64, wanted: &[u64], within: u64) -> u64 {
-    let wanted = wanted.iter().copied().min().unwrap_or(u64::MAX);
-    wanted.max(within).min(applied)
+fn first_kept(applied: u64, needed: &[u64], oldest_allowed: u64) -> u64 {
+    needed
+        .iter()
+        .copied()
+        .min()
+        .unwrap_or(u64::MAX)
+        .max(oldest_allowed)
+        .min(applied)
 }
 
 /// Drops the segments that are no longer needed. The order ensures that after any crash the WAL continues the engine:
@@ -69,30 +76,34 @@ fn truncate(shared: &Arc<Shared>, wal: &Mutex<Wal<OsVfs>>, policy: &Policy) -> a
     if retained < 2 * policy.segment_bytes {
         return Ok(());
     }
+
     // Not under the WAL's lock, because this call blocks on a hung disk.
     let free =
         free_bytes(&policy.folder).context("could not read the free space of the log's disk")?;
     let max_bytes = MAX_RETAINED_BYTES.min(free.saturating_add(retained) / PART_OF_DISK);
-    let (first, last, wanted, within) = {
+    let (first, last, needed, oldest_allowed) = {
         let wal = wal.lock();
-        let wanted = wal.index_within(policy.segment_bytes);
-        let within = wal.index_within(max_bytes.max(policy.segment_bytes));
-        (wal.first_index(), wal.last_index(), wanted, within)
+        let needed = wal.index_within(policy.segment_bytes);
+        let oldest_allowed = wal.index_within(max_bytes.max(policy.segment_bytes));
+        (wal.first_index(), wal.last_index(), needed, oldest_allowed)
     };
+
     let engine = shared.engine.load_full();
     let Some(persisted) = state::persisted(&*engine)? else {
         return Ok(());
     };
     let applied = persisted.applied;
-    let wanted = [
-        wanted,
+
+    let needed = [
+        needed,
         last.saturating_sub(policy.catch_up_entries),
-        shared.snapshots.first_wanted().unwrap_or(u64::MAX),
+        shared.snapshots.first_needed_index().unwrap_or(u64::MAX),
     ];
-    let keep = first_kept(applied.index, &wanted, within);
+    let keep = first_kept(applied.index, &needed, oldest_allowed);
     if keep <= first {
         return Ok(());
     }
+
     let mark = SnapshotMark {
         index: applied.index,
         term: applied.term,
@@ -105,7 +116,9 @@ fn truncate(shared: &Arc<Shared>, wal: &Mutex<Wal<OsVfs>>, policy: &Policy) -> a
     }
     wal.save_snapshot_mark(mark, persisted.conf_state)
         .context("could not write a snapshot record to the log")?;
-    let (mut segments, mut bytes) = (0, 0);
+
+    let mut segments = 0;
+    let mut bytes = 0;
     let mut pace = Pace::new(shared);
     loop {
         let files = wal.hold_oldest();
@@ -118,6 +131,7 @@ fn truncate(shared: &Arc<Shared>, wal: &Mutex<Wal<OsVfs>>, policy: &Policy) -> a
             break;
         }
     }
+
     let first = wal.first_index();
     drop(wal);
     shared.snapshots.drop_stale_transfers(first);
@@ -129,6 +143,7 @@ fn truncate(shared: &Arc<Shared>, wal: &Mutex<Wal<OsVfs>>, policy: &Policy) -> a
         "snapshot-index" = applied.index,
         "compacted Raft logs"
     );
+
     // Fails only during shutdown.
     let _ = shared.to_raft.send(RaftInput::Compacted(first));
     shared
@@ -142,7 +157,7 @@ mod tests {
     use super::first_kept;
 
     #[test]
-    fn members_that_lag_keep_the_log_up_to_a_bound() {
+    fn lagging_members_retain_log_within_limit() {
         assert_eq!(first_kept(100, &[90, 40], 0), 40);
         assert_eq!(first_kept(100, &[90, 40], 70), 70);
         // Entries that are not durable in the engine are kept, whatever their size.

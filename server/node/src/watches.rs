@@ -87,7 +87,7 @@ impl Watches {
         let events = match locked.hub.demand(changes) {
             Demand::History => {
                 locked.hub.publish_in_history(changes, view.revision());
-                self.kick_if_behind(&locked);
+                self.wake_reader_if_behind(&locked);
                 return Ok(());
             }
             Demand::Nothing => Vec::new(),
@@ -106,7 +106,7 @@ impl Watches {
     }
 
     /// Wakes all streams to check their watchers' permissions, after a change of users or roles.
-    pub fn auth_changed(&self) {
+    pub fn notify_auth_change(&self) {
         let locked = self.hub.lock();
         locked
             .streams
@@ -118,7 +118,7 @@ impl Watches {
     pub fn resync_after_snapshot(&self, revision: i64) {
         let mut locked = self.hub.lock();
         locked.hub.resync_after_snapshot(revision);
-        self.kick_if_behind(&locked);
+        self.wake_reader_if_behind(&locked);
     }
 
     /// Sets the interval of progress notifications for new streams.
@@ -155,7 +155,7 @@ impl Watches {
         self.hub.lock().hub.gauges()
     }
 
-    fn kick_if_behind(&self, locked: &HubState) {
+    fn wake_reader_if_behind(&self, locked: &HubState) {
         if locked.hub.is_behind() {
             self.behind.notify_one();
         }
@@ -163,7 +163,7 @@ impl Watches {
 }
 
 /// The user of a watcher, and the keys that it reads.
-struct Right {
+struct WatchedRange {
     user: Arc<str>,
     key: Bytes,
     range_end: Bytes,
@@ -177,9 +177,9 @@ pub(crate) struct Handle {
     /// The timer for progress notifications.
     progress: Interval,
     /// The spans of the watchers, by ID. Only sampled calls have any.
-    parts: HashMap<i64, Part>,
+    spans: HashMap<i64, Part>,
     /// The permissions that the watchers need, by ID. Watchers without a user are not listed.
-    rights: HashMap<i64, Right>,
+    watched_ranges: HashMap<i64, WatchedRange>,
     /// The state of the auth store (enabled, revision) at the last check of all watchers.
     permitted_at: Option<(bool, u64)>,
 }
@@ -200,26 +200,27 @@ impl Handle {
             stream,
             notify,
             progress,
-            parts: HashMap::new(),
-            rights: HashMap::new(),
+            spans: HashMap::new(),
+            watched_ranges: HashMap::new(),
             permitted_at: None,
         }
     }
 
-    /// Cancels watchers whose users may no longer read their keys, and removes their events from `taken`. Writes after
+    /// Cancels watchers whose users may no longer read their keys, and removes their events from `responses`. Writes after
     /// the permission change are published after it, so none of them is sent.
     ///
     /// It does real work only after a change of users or roles.
-    fn revoke(&mut self, taken: &mut Vec<WatchResponse>) {
-        if self.rights.is_empty() {
+    fn revoke(&mut self, responses: &mut Vec<WatchResponse>) {
+        if self.watched_ranges.is_empty() {
             return;
         }
-        for response in taken.iter().filter(|response| response.canceled) {
+        for response in responses.iter().filter(|response| response.canceled) {
             // A new watcher may already use the same ID.
             if !self.has_watcher(response.watch_id) {
-                self.rights.remove(&response.watch_id);
+                self.watched_ranges.remove(&response.watch_id);
             }
         }
+
         let published = self.shared.published.load();
         let auth = &published.auth;
         let now = Some((auth.is_enabled(), auth.revision()));
@@ -227,29 +228,36 @@ impl Handle {
             return;
         }
         self.permitted_at = now;
-        let is_revoked = |(_, right): &(&i64, &Right)| {
-            let by = AuthInfo {
-                username: right.user.to_string(),
+
+        let is_revoked = |(_, range): &(&i64, &WatchedRange)| {
+            let user = AuthInfo {
+                username: range.user.to_string(),
                 revision: auth.revision(),
             };
-            auth.check_read(&by, &right.key, &right.range_end).is_err()
+            auth.check_read(&user, &range.key, &range.range_end)
+                .is_err()
         };
-        let revoked = self.rights.iter().filter(is_revoked);
-        let revoked: Vec<i64> = revoked.map(|(id, _)| *id).collect();
+        let revoked: Vec<i64> = self
+            .watched_ranges
+            .iter()
+            .filter(is_revoked)
+            .map(|(id, _)| *id)
+            .collect();
         drop(published);
+
         for id in revoked {
-            self.rights.remove(&id);
-            self.parts.remove(&id);
-            taken.retain(|response| response.watch_id != id || response.events.is_empty());
+            self.watched_ranges.remove(&id);
+            self.spans.remove(&id);
+            responses.retain(|response| response.watch_id != id || response.events.is_empty());
             self.with_hub(|hub| hub.revoke(self.stream, id, PERMISSION_DENIED));
         }
     }
 
-    fn with_hub<T>(&self, act: impl FnOnce(&mut Hub) -> T) -> T {
+    fn with_hub<T>(&self, action: impl FnOnce(&mut Hub) -> T) -> T {
         let watches = &self.shared.watches;
         let mut locked = watches.hub.lock();
-        let done = act(&mut locked.hub);
-        watches.kick_if_behind(&locked);
+        let done = action(&mut locked.hub);
+        watches.wake_reader_if_behind(&locked);
         drop(locked);
         self.notify.notify_one();
         done
@@ -257,8 +265,8 @@ impl Handle {
 
     /// Whether progress notifications are due. True once in each interval.
     fn is_progress_due(&mut self) -> bool {
-        let mut unwaited = Context::from_waker(Waker::noop());
-        self.progress.poll_tick(&mut unwaited).is_ready()
+        let mut noop_context = Context::from_waker(Waker::noop());
+        self.progress.poll_tick(&mut noop_context).is_ready()
     }
 
     /// Sends progress notifications to the watchers that requested them.
@@ -283,30 +291,30 @@ impl Handle {
     fn take(&mut self) -> Option<Vec<WatchResponse>> {
         let watches = &self.shared.watches;
         let mut locked = watches.hub.lock();
-        let taken = locked.hub.take(self.stream, TAKE_BYTES)?;
+        let responses = locked.hub.take(self.stream, TAKE_BYTES)?;
         // A stream that was full may accept events again.
-        watches.kick_if_behind(&locked);
-        Some(taken)
+        watches.wake_reader_if_behind(&locked);
+        Some(responses)
     }
 }
 
 impl WatchHandle for Handle {
-    fn create(&mut self, r: WatchCreateRequest, by: WatchPermit) -> Option<i64> {
+    fn create(&mut self, request: WatchCreateRequest, user: WatchPermit) -> Option<i64> {
         // As in etcd, a refused watcher has no span.
-        let id = self.with_hub(|hub| hub.create(self.stream, &r))?;
-        if let WatchPermit(Some(user)) = by {
-            let right = Right {
+        let id = self.with_hub(|hub| hub.create(self.stream, &request))?;
+        if let WatchPermit(Some(user)) = user {
+            let range = WatchedRange {
                 user,
-                key: r.key.clone(),
-                range_end: r.range_end.clone(),
+                key: request.key.clone(),
+                range_end: request.range_end.clone(),
             };
-            self.rights.insert(id, right);
+            self.watched_ranges.insert(id, range);
             // Users or roles may have changed since the permission check.
             self.permitted_at = None;
         }
-        let part = child_spans::watch(&r);
-        if part.is_traced() {
-            self.parts.insert(id, part);
+        let span = child_spans::watch(&request);
+        if span.is_traced() {
+            self.spans.insert(id, span);
         }
         Some(id)
     }
@@ -322,8 +330,8 @@ impl WatchHandle for Handle {
 
     fn cancel(&mut self, watch_id: i64) {
         self.with_hub(|hub| hub.cancel(self.stream, watch_id));
-        self.parts.remove(&watch_id);
-        self.rights.remove(&watch_id);
+        self.spans.remove(&watch_id);
+        self.watched_ranges.remove(&watch_id);
     }
 
     fn progress(&mut self) {
@@ -338,13 +346,13 @@ impl WatchHandle for Handle {
             }
             // Wait before taking responses. They would be lost if the caller cancelled this future.
             let reservation = self.reserve_budget().await;
-            let mut taken = self.take()?;
-            self.revoke(&mut taken);
-            if let (Some(held), Some(last)) = (reservation, taken.last_mut()) {
+            let mut responses = self.take()?;
+            self.revoke(&mut responses);
+            if let (Some(held), Some(last)) = (reservation, responses.last_mut()) {
                 last.events = std::mem::take(&mut last.events).with_guard(held);
             }
-            if !taken.is_empty() {
-                return Some(taken);
+            if !responses.is_empty() {
+                return Some(responses);
             }
             tokio::select! {
                 () = self.notify.notified() => {}

@@ -12,7 +12,7 @@ use state::{Auth, AuthInfo, Error, Reply, Revoked};
 use tokio::time::{sleep, timeout};
 
 use super::{NodeBackend, POLL_INTERVAL, expect_reply};
-use crate::{lock_lessor, child_spans, tasks};
+use crate::{child_spans, tasks};
 
 impl NodeBackend {
     /// Waits until an expired lease is revoked, or this member loses leadership.
@@ -21,7 +21,7 @@ impl NodeBackend {
         let revoked = async {
             loop {
                 {
-                    let lessor = lock_lessor(&self.shared);
+                    let lessor = self.shared.lock_lessor();
                     if !lessor.contains(id) {
                         return Error::LeaseNotFound;
                     }
@@ -37,8 +37,8 @@ impl NodeBackend {
 
     /// On the primary lessor, waits until all committed entries are applied. A follower may apply a grant before this
     /// member does, and its client may already use the lease.
-    pub async fn wait_granted(&self) -> Result<(), Error> {
-        if !lock_lessor(&self.shared).is_primary() {
+    pub async fn wait_committed_applied(&self) -> Result<(), Error> {
+        if !self.shared.lock_lessor().is_primary() {
             return Err(Error::NotLeader);
         }
         let committed = self.shared.raft.committed.load(Ordering::Acquire);
@@ -46,8 +46,9 @@ impl NodeBackend {
             return Ok(());
         }
         let applied = self.shared.wait_applied(committed);
-        let waited = timeout(self.shared.settings.request_timeout(), applied).await;
-        waited.map_err(|_| Error::Timeout)
+        timeout(self.shared.settings.request_timeout(), applied)
+            .await
+            .map_err(|_| Error::Timeout)
     }
 
     /// Checks that this member is still the leader. While its process or disk was stalled, another member may have been
@@ -68,8 +69,8 @@ impl NodeBackend {
     /// Confirms leadership with a quorum, and waits until all entries committed so far, by any leader, are applied.
     async fn confirm_leadership(&self) -> Result<(), Error> {
         let shared = &self.shared;
-        let asked = timeout(shared.settings.election, self.wait_linearizable()).await;
-        match asked {
+        let confirmed = timeout(shared.settings.election_timeout, self.wait_linearizable()).await;
+        match confirmed {
             _ if !shared.is_leader() => Err(Error::NotLeader),
             Ok(Ok(())) => Ok(()),
             _ => Err(Error::NotPrimary),
@@ -79,31 +80,33 @@ impl NodeBackend {
     /// Confirms leadership before an unknown lease is reported as not found. A new leader may have granted the lease
     /// while this member still considers itself the leader.
     async fn confirm_unknown_lease(&self, id: i64) -> Result<(), Error> {
-        if lock_lessor(&self.shared).contains(id) {
+        if self.shared.lock_lessor().contains(id) {
             return Ok(());
         }
         self.confirm_leadership().await
     }
 
     /// Whether a lease is renewed without waiting for the apply backlog. It could expire behind one large write.
-    fn renews_at_once(&self, id: i64) -> bool {
-        self.shared.settings.fast_lease_keep_alive && lock_lessor(&self.shared).contains(id)
+    fn can_renew_without_waiting(&self, id: i64) -> bool {
+        self.shared.settings.fast_lease_keep_alive && self.shared.lock_lessor().contains(id)
     }
 
     /// Renews a lease locally, if this member is the primary lessor.
-    pub async fn renew_here(&self, id: i64) -> Result<i64, Error> {
+    pub async fn renew_locally(&self, id: i64) -> Result<i64, Error> {
         self.check_still_leader().await?;
-        if !self.renews_at_once(id) {
-            self.wait_granted().await?;
+        if !self.can_renew_without_waiting(id) {
+            self.wait_committed_applied().await?;
             self.confirm_unknown_lease(id).await?;
         }
+
         // Clear the checkpoint, or the next leader would expire the lease too early.
-        let must_clear = lock_lessor(&self.shared).must_forget_checkpoint(id);
+        let must_clear = self.shared.lock_lessor().must_forget_checkpoint(id);
         if must_clear {
             Box::pin(tasks::checkpoint(&self.shared, vec![(id, 0)])).await?;
         }
+
         let renewed = {
-            let mut lessor = lock_lessor(&self.shared);
+            let mut lessor = self.shared.lock_lessor();
             if !lessor.is_primary() {
                 return Err(Error::NotLeader);
             }
@@ -119,7 +122,7 @@ impl NodeBackend {
         }
     }
 
-    async fn may_renew(&self, caller: &Caller, id: i64) -> Result<(), Error> {
+    async fn check_may_renew(&self, caller: &Caller, id: i64) -> Result<(), Error> {
         let permit = self.permit_lease(caller, &[id], may_write).await?;
         self.recheck_permit(permit)
     }
@@ -128,41 +131,45 @@ impl NodeBackend {
     async fn renew_for(&self, caller: &Caller, id: i64) -> Result<i64, Error> {
         // Check first: the wait below can only succeed on the leader.
         self.check_still_leader().await?;
-        if self.is_auth_enabled() && !self.renews_at_once(id) {
+        if self.is_auth_enabled() && !self.can_renew_without_waiting(id) {
             // The keys of a new lease are known once all committed entries are applied.
-            self.wait_granted().await?;
+            self.wait_committed_applied().await?;
         }
-        self.may_renew(caller, id).await?;
-        self.renew_here(id).await
+        self.check_may_renew(caller, id).await?;
+        self.renew_locally(id).await
     }
 
     /// The remaining TTL of a lease, if this member is the primary lessor.
-    pub async fn time_to_live_here(
+    pub async fn time_to_live_locally(
         &self,
-        r: LeaseTimeToLiveRequest,
+        request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
         self.check_still_leader().await?;
-        self.wait_granted().await?;
-        self.confirm_unknown_lease(r.id).await?;
-        let left = {
-            let lessor = lock_lessor(&self.shared);
+        self.wait_committed_applied().await?;
+        self.confirm_unknown_lease(request.id).await?;
+
+        let ttl = {
+            let lessor = self.shared.lock_lessor();
             if !lessor.is_primary() {
                 return Err(Error::NotLeader);
             }
-            lessor.time_to_live(r.id, self.shared.now())
+            lessor.time_to_live(request.id, self.shared.now())
         };
-        let left = left.ok_or(Error::LeaseNotFound)?;
-        let keys = if r.keys {
-            let read = self.read_blocking(self.published(), move |of| of.view.lease_keys(r.id));
-            read.await?
+        let ttl = ttl.ok_or(Error::LeaseNotFound)?;
+
+        let keys = if request.keys {
+            self.read_blocking(self.published(), move |state| {
+                state.view.lease_keys(request.id)
+            })
+            .await?
         } else {
             Vec::new()
         };
         Ok(LeaseTimeToLiveResponse {
             header: None,
-            id: r.id,
-            ttl: left.remaining,
-            granted_ttl: left.granted,
+            id: request.id,
+            ttl: ttl.remaining,
+            granted_ttl: ttl.granted,
             keys,
         })
     }
@@ -175,47 +182,47 @@ impl NodeBackend {
     }
 }
 
-fn may_read(auth: &Auth, by: &AuthInfo, key: &[u8]) -> Result<(), Error> {
-    auth.check_read(by, key, b"")
+fn may_read(auth: &Auth, user: &AuthInfo, key: &[u8]) -> Result<(), Error> {
+    auth.check_read(user, key, b"")
 }
 
-fn may_write(auth: &Auth, by: &AuthInfo, key: &[u8]) -> Result<(), Error> {
-    auth.check_write(by, key, b"")
+fn may_write(auth: &Auth, user: &AuthInfo, key: &[u8]) -> Result<(), Error> {
+    auth.check_write(user, key, b"")
 }
 
 impl api::Leases for NodeBackend {
     async fn lease_grant(
         &self,
         caller: &Caller,
-        mut r: LeaseGrantRequest,
+        mut request: LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Error> {
-        self.admit_size(state::cost::LEASE).await?;
-        while r.id == 0 {
+        self.check_quota(state::cost::LEASE).await?;
+        while request.id == 0 {
             // As in etcd, use a request ID without its sign bit. It is unique.
-            r.id = (self.shared.next_id() & i64::MAX as u64) as i64;
+            request.id = (self.shared.next_id() & i64::MAX as u64) as i64;
         }
-        let part = child_spans::lease_grant(&r);
+        let span = child_spans::lease_grant(&request);
         self.require_user(caller).await?;
-        let request = InternalRaftRequest {
-            lease_grant: Some(r),
+        let proposal = InternalRaftRequest {
+            lease_grant: Some(request),
             ..InternalRaftRequest::default()
         };
-        let proposed = part.run(self.propose_for(caller, request));
+        let proposed = span.run(self.propose_for(caller, proposal));
         expect_reply!(proposed.await?, LeaseGrant)
     }
 
     async fn lease_revoke(
         &self,
         caller: &Caller,
-        r: LeaseRevokeRequest,
+        request: LeaseRevokeRequest,
     ) -> Result<(LeaseRevokeResponse, Revoked), Error> {
-        let part = child_spans::lease_revoke(&r);
+        let span = child_spans::lease_revoke(&request);
         self.require_user(caller).await?;
-        let request = InternalRaftRequest {
-            lease_revoke: Some(r),
+        let proposal = InternalRaftRequest {
+            lease_revoke: Some(request),
             ..InternalRaftRequest::default()
         };
-        let proposed = part.run(self.propose_for(caller, request));
+        let proposed = span.run(self.propose_for(caller, proposal));
         match proposed.await? {
             Reply::LeaseRevoke(response, revoked) => Ok((response, *revoked)),
             // As in `expect_reply`.
@@ -224,11 +231,11 @@ impl api::Leases for NodeBackend {
     }
 
     async fn lease_keep_alive(&self, caller: &Caller, id: i64) -> Result<i64, Error> {
-        let _part = child_spans::lease_renew(id);
-        self.ask_leader(|| async move {
+        let _span = child_spans::lease_renew(id);
+        self.retry_until_leader(|| async move {
             match self.remote_leader() {
                 Some((client, urls)) => {
-                    self.may_renew(caller, id).await?;
+                    self.check_may_renew(caller, id).await?;
                     Box::pin(client.renew_lease(&urls, id)).await
                 }
                 None => self.renew_for(caller, id).await,
@@ -240,21 +247,22 @@ impl api::Leases for NodeBackend {
     async fn lease_time_to_live(
         &self,
         caller: &Caller,
-        r: LeaseTimeToLiveRequest,
+        request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
         self.require_user(caller).await?;
-        let permit = if r.keys {
-            self.permit_lease(caller, &[r.id], may_read).await?
+        let permit = if request.keys {
+            self.permit_lease(caller, &[request.id], may_read).await?
         } else {
             ReadPermit(None)
         };
-        let asked = self.ask_leader(|| async move {
-            match self.remote_leader() {
-                Some((client, urls)) => client.lease_time_to_live(&urls, r).await,
-                None => self.time_to_live_here(r).await,
-            }
-        });
-        let mut response = asked.await?;
+        let mut response = self
+            .retry_until_leader(|| async move {
+                match self.remote_leader() {
+                    Some((client, urls)) => client.lease_time_to_live(&urls, request).await,
+                    None => self.time_to_live_locally(request).await,
+                }
+            })
+            .await?;
         self.recheck_permit(permit)?;
         // Drop the leader's header, so that the response gets this member's.
         response.header = None;
@@ -262,7 +270,7 @@ impl api::Leases for NodeBackend {
     }
 
     async fn lease_leases(&self, caller: &Caller) -> Result<LeaseLeasesResponse, Error> {
-        let mut expiries = lock_lessor(&self.shared).expiries();
+        let mut expiries = self.shared.lock_lessor().expiries();
         expiries.sort_unstable();
         let ids: Vec<i64> = expiries.into_iter().map(|(_, id)| id).collect();
         let permit = self.permit_lease(caller, &ids, may_read).await?;

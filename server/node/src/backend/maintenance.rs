@@ -58,6 +58,7 @@ async fn defragment(shared: Arc<Shared>) -> Result<(), Error> {
     let engine = shared.engine.load_full();
     let counters = &shared.counters;
     let began = Instant::now();
+
     info!("starting defragment");
     counters.defragmenting.fetch_add(1, Ordering::Relaxed);
     let done = tokio::task::spawn_blocking(move || engine.defragment()).await;
@@ -67,6 +68,7 @@ async fn defragment(shared: Arc<Shared>) -> Result<(), Error> {
         shared.fail_node(error);
         return Err(Error::Stopped);
     }
+
     let (done, accounted) = oneshot::channel();
     let input = ApplyInput::Defragmented(done);
     shared.to_apply.send(input).map_err(|_| Error::Stopped)?;
@@ -76,40 +78,42 @@ async fn defragment(shared: Arc<Shared>) -> Result<(), Error> {
 }
 
 impl api::Administration for NodeBackend {
-    async fn alarm(&self, caller: &Caller, r: AlarmRequest) -> Result<AlarmResponse, Error> {
-        let request = InternalRaftRequest {
-            alarm: Some(r),
+    async fn alarm(&self, caller: &Caller, request: AlarmRequest) -> Result<AlarmResponse, Error> {
+        let proposal = InternalRaftRequest {
+            alarm: Some(request),
             ..InternalRaftRequest::default()
         };
-        expect_reply!(self.propose_for(caller, request).await?, Alarm)
+        expect_reply!(self.propose_for(caller, proposal).await?, Alarm)
     }
 
     async fn status(&self) -> Result<StatusResponse, Error> {
         let shared = &self.shared;
         let published = self.published();
-        let standing = self.member_state();
+        let member = self.member_state();
+
         let mut errors = Vec::new();
-        if standing.leader == 0 {
+        if member.leader == 0 {
             errors.push(Error::NoLeader.text().to_owned());
         }
         for alarm in published.alarms.of(AlarmType::None) {
             let name = state::alarm_name(alarm.alarm);
             errors.push(format!("memberID:{}  alarm:{name}", alarm.member_id));
         }
+
         Ok(StatusResponse {
             header: Some(ResponseHeader {
-                revision: standing.revision,
+                revision: member.revision,
                 ..ResponseHeader::default()
             }),
             version: version::SERVER.to_string(),
             db_size: published.view.size(),
-            leader: standing.leader,
+            leader: member.leader,
             raft_index: shared.raft.committed.load(Ordering::Acquire),
-            raft_term: standing.term,
+            raft_term: member.term,
             raft_applied_index: published.applied.index,
             errors,
             db_size_in_use: published.view.size_in_use(),
-            is_learner: standing.is_learner,
+            is_learner: member.is_learner,
             storage_version: published
                 .storage_version
                 .map(|version| version.to_string())
@@ -145,12 +149,12 @@ impl api::Administration for NodeBackend {
             })
         };
         let response = self.read_blocking(self.published(), read).await?;
-        self.shared.counters.hashed_all(began.elapsed());
+        self.shared.counters.record_full_hash(began.elapsed());
         Ok(response)
     }
 
-    async fn hash_kv(&self, r: HashKvRequest) -> Result<HashKvResponse, Error> {
-        let hash = self.hash_at(r.revision).await?;
+    async fn hash_kv(&self, request: HashKvRequest) -> Result<HashKvResponse, Error> {
+        let hash = self.hash_at(request.revision).await?;
         Ok(HashKvResponse {
             header: None,
             hash: hash.hash,
@@ -160,21 +164,21 @@ impl api::Administration for NodeBackend {
     }
 
     async fn snapshot(&self) -> Result<SnapshotFile, Error> {
-        let turn = self.shared.snapshots.turn_of_client().await;
+        let permit = self.shared.snapshots.acquire_client_permit().await;
         let published = self.published();
         let version = published.storage_version;
-        let made = snapshots::stream_database(&self.shared, published, turn)
+        let stream = snapshots::stream_database(&self.shared, published, permit)
             .await
             .map_err(|error| {
                 self.shared.fail_node(error);
                 Error::Stopped
             })?;
         Ok(SnapshotFile {
-            bytes: made.bytes,
+            bytes: stream.bytes,
             version: version
                 .map(|version| version.to_string())
                 .unwrap_or_default(),
-            pieces: made.pieces,
+            pieces: stream.chunks,
             stall_timeout: peer::STALL_TIMEOUT,
         })
     }
@@ -193,8 +197,8 @@ impl api::Administration for NodeBackend {
         done.map_err(|_| Error::Stopped)?
     }
 
-    async fn downgrade(&self, r: DowngradeRequest) -> Result<String, Error> {
-        Ok(self.change_downgrade(&r).await?.major_minor())
+    async fn downgrade(&self, request: DowngradeRequest) -> Result<String, Error> {
+        Ok(self.change_downgrade(&request).await?.major_minor())
     }
 
     async fn move_leader(&self, target: u64) -> Result<(), Error> {
@@ -202,17 +206,18 @@ impl api::Administration for NodeBackend {
         if !shared.is_leader() {
             return Err(Error::NotLeader);
         }
-        let voter = {
+        let is_voter = {
             let published = shared.published.load();
             let target = published.members.get(target);
             target.is_some_and(|member| !member.is_learner)
         };
-        if !voter {
+        if !is_voter {
             return Err(Error::BadLeaderTransferee);
         }
         if target == shared.settings.member_id {
             return Ok(());
         }
+
         let input = RaftInput::Transfer(target);
         shared.to_raft.send(input)?;
         let moved = async {

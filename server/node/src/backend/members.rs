@@ -8,21 +8,21 @@ use super::NodeBackend;
 use crate::membership;
 
 impl api::Membership for NodeBackend {
-    async fn member_add(&self, r: MemberAddRequest) -> Result<(Member, Vec<Member>), Error> {
-        membership::add(&self.shared, r).await
+    async fn member_add(&self, request: MemberAddRequest) -> Result<(Member, Vec<Member>), Error> {
+        membership::add(&self.shared, request).await
     }
 
     async fn member_remove(&self, id: u64) -> Result<Vec<Member>, Error> {
         membership::remove(&self.shared, id).await
     }
 
-    async fn member_update(&self, r: MemberUpdateRequest) -> Result<Vec<Member>, Error> {
-        membership::update(&self.shared, r).await
+    async fn member_update(&self, request: MemberUpdateRequest) -> Result<Vec<Member>, Error> {
+        membership::update(&self.shared, request).await
     }
 
     async fn member_promote(&self, caller: &Caller, id: u64) -> Result<Vec<Member>, Error> {
         let promote = || membership::promote(&self.shared, id, caller.token());
-        self.ask_leader(promote).await
+        self.retry_until_leader(promote).await
     }
 
     async fn member_list(&self, caller: &Caller, linearizable: bool) -> Result<Vec<Member>, Error> {

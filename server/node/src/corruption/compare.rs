@@ -13,7 +13,7 @@ pub(super) const WHOLE_CLUSTER: u64 = 0;
 pub(super) struct Peer {
     pub id: u64,
     pub urls: Vec<String>,
-    pub answer: Result<MemberHash, HashError>,
+    pub response: Result<MemberHash, HashError>,
 }
 
 /// This member's hash, and its current revision at that time.
@@ -24,7 +24,7 @@ pub(super) struct OwnHash {
 }
 
 impl OwnHash {
-    pub fn of(hash: MemberHash) -> Self {
+    pub fn new(hash: MemberHash) -> Self {
         Self {
             current: hash.current,
             hash: KeyValueHash {
@@ -38,32 +38,32 @@ impl OwnHash {
 
 /// The result of the initial check against one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Initial {
+pub(super) enum InitialVerdict {
     Equal,
     /// The same history with different contents: one of the two is corrupt.
     Differs,
     /// The compact revisions differ, so the hashes cannot be compared.
     OtherCompaction,
     /// The peer has not reached the revision.
-    Slow,
+    PeerBehind,
     /// The peer has compacted the revision.
-    Ahead,
+    PeerCompacted,
     /// The peer belongs to another cluster.
-    Foreign,
+    OtherCluster,
     /// The peer does not respond.
-    Silent,
+    Unreachable,
 }
 
 /// Compares a starting member with a peer.
-pub(super) fn judge_initial(own: &KeyValueHash, peer: &Peer) -> Initial {
-    match &peer.answer {
-        Ok(other) if other.hash == own.hash => Initial::Equal,
-        Ok(other) if other.compact_revision == own.compact_revision => Initial::Differs,
-        Ok(_) => Initial::OtherCompaction,
-        Err(HashError::FutureRevision) => Initial::Slow,
-        Err(HashError::Compacted) => Initial::Ahead,
-        Err(HashError::ClusterMismatch) => Initial::Foreign,
-        Err(HashError::NoAnswer(_)) => Initial::Silent,
+pub(super) fn compare_initial(own: &KeyValueHash, peer: &Peer) -> InitialVerdict {
+    match &peer.response {
+        Ok(other) if other.hash == own.hash => InitialVerdict::Equal,
+        Ok(other) if other.compact_revision == own.compact_revision => InitialVerdict::Differs,
+        Ok(_) => InitialVerdict::OtherCompaction,
+        Err(HashError::FutureRevision) => InitialVerdict::PeerBehind,
+        Err(HashError::Compacted) => InitialVerdict::PeerCompacted,
+        Err(HashError::ClusterMismatch) => InitialVerdict::OtherCluster,
+        Err(HashError::NoAnswer(_)) => InitialVerdict::Unreachable,
     }
 }
 
@@ -77,7 +77,7 @@ pub(super) enum Finding {
         after: KeyValueHash,
     },
     /// A member has revisions that the leader never made.
-    Ahead { member: u64, own: i64, other: i64 },
+    RevisionAhead { member: u64, own: i64, other: i64 },
     /// A member has compacted further than the leader.
     CompactedAhead { member: u64, own: i64, other: i64 },
     /// A member has different contents.
@@ -93,7 +93,7 @@ impl Finding {
     pub fn member(&self) -> u64 {
         match self {
             Self::OwnChanged { member, .. }
-            | Self::Ahead { member, .. }
+            | Self::RevisionAhead { member, .. }
             | Self::CompactedAhead { member, .. }
             | Self::Differs { member, .. } => *member,
         }
@@ -102,41 +102,49 @@ impl Finding {
 
 /// Evaluates the leader's check of all keys. `before` is its own hash when it queried the peers. `after` is its hash
 /// after it applied all entries committed by then.
-pub(super) fn keys(leader: u64, before: &OwnHash, after: &OwnHash, peers: &[Peer]) -> Vec<Finding> {
+pub(super) fn compare_keys(
+    leader: u64,
+    before: &OwnHash,
+    after: &OwnHash,
+    peers: &[Peer],
+) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let (old, new) = (before.hash, after.hash);
-    let same = (old.revision, old.compact_revision) == (new.revision, new.compact_revision);
-    if same && old.hash != new.hash {
+    let old = before.hash;
+    let new = after.hash;
+    let same_revisions =
+        (old.revision, old.compact_revision) == (new.revision, new.compact_revision);
+    if same_revisions && old.hash != new.hash {
         findings.push(Finding::OwnChanged {
             member: leader,
             before: old,
             after: new,
         });
     }
+
     for peer in peers {
-        let Ok(answer) = peer.answer else {
+        let Ok(response) = peer.response else {
             continue;
         };
         let member = peer.id;
-        if answer.current > after.current {
-            findings.push(Finding::Ahead {
+        if response.current > after.current {
+            findings.push(Finding::RevisionAhead {
                 member,
                 own: after.current,
-                other: answer.current,
+                other: response.current,
             });
         }
-        if answer.compact_revision > new.compact_revision {
+        if response.compact_revision > new.compact_revision {
             findings.push(Finding::CompactedAhead {
                 member,
                 own: new.compact_revision,
-                other: answer.compact_revision,
+                other: response.compact_revision,
             });
         }
-        if answer.compact_revision == old.compact_revision && answer.hash != old.hash {
+        if response.compact_revision == old.compact_revision && response.hash != old.hash {
             findings.push(Finding::Differs {
                 member,
                 own: old,
-                other: answer,
+                other: response,
             });
         }
     }
@@ -160,7 +168,7 @@ pub(super) enum CompactionVerdict {
 }
 
 /// Evaluates the members' stored hashes of one compaction.
-pub(super) fn judge_compaction(
+pub(super) fn compare_compaction(
     leader: u64,
     own: &KeyValueHash,
     peers: &[Peer],
@@ -168,15 +176,16 @@ pub(super) fn judge_compaction(
     let mut groups = BTreeMap::from([(own.hash, vec![leader])]);
     let mut compared = 0;
     for peer in peers {
-        let Ok(answer) = peer.answer else {
+        let Ok(response) = peer.response else {
             continue;
         };
         // Hashes that start at different compact revisions are not comparable.
-        if answer.compact_revision == own.compact_revision {
+        if response.compact_revision == own.compact_revision {
             compared += 1;
-            groups.entry(answer.hash).or_default().push(peer.id);
+            groups.entry(response.hash).or_default().push(peer.id);
         }
     }
+
     if groups.len() == 1 {
         return if compared == peers.len() {
             CompactionVerdict::Agreed
@@ -184,13 +193,17 @@ pub(super) fn judge_compaction(
             CompactionVerdict::Incomplete { compared }
         };
     }
+
     let members = peers.len() + 1;
     let quorum = members / 2 + 1;
-    let majority = groups.iter().find(|(_, ids)| ids.len() >= quorum);
-    let majority = majority.map(|(hash, _)| *hash);
+    let majority = groups
+        .iter()
+        .find(|(_, ids)| ids.len() >= quorum)
+        .map(|(hash, _)| *hash);
     if let Some(hash) = majority {
         groups.remove(&hash);
     }
+
     let alarms = match majority {
         Some(_) => groups.values().flatten().copied().collect(),
         None => vec![WHOLE_CLUSTER],
@@ -217,15 +230,15 @@ mod tests {
         }
     }
 
-    fn own(at: KeyValueHash, current: i64) -> OwnHash {
-        OwnHash { hash: at, current }
+    fn own(hash: KeyValueHash, current: i64) -> OwnHash {
+        OwnHash { hash, current }
     }
 
-    fn answer(id: u64, hash: u32, compact_revision: i64, current: i64) -> Peer {
+    fn peer(id: u64, hash: u32, compact_revision: i64, current: i64) -> Peer {
         Peer {
             id,
             urls: Vec::new(),
-            answer: Ok(MemberHash {
+            response: Ok(MemberHash {
                 current,
                 hash,
                 compact_revision,
@@ -234,80 +247,97 @@ mod tests {
         }
     }
 
-    fn silent(id: u64, why: HashError) -> Peer {
+    fn failed(id: u64, error: HashError) -> Peer {
         Peer {
             id,
             urls: Vec::new(),
-            answer: Err(why),
+            response: Err(error),
         }
     }
 
     #[test]
-    fn a_start_is_refused_only_by_other_contents_of_the_same_history() {
+    fn initial_check_classifies_peer_responses() {
         let own = hash(7, 5, 10);
         let check =
-            |peer: Peer, expected| assert_eq!(judge_initial(&own, &peer), expected, "{peer:?}");
-        check(answer(2, 7, 5, 12), Initial::Equal);
+            |peer: Peer, expected| assert_eq!(compare_initial(&own, &peer), expected, "{peer:?}");
+        // A peer has an ID, a hash, a compact revision and a current revision.
+        check(peer(2, 7, 5, 12), InitialVerdict::Equal);
         // As in etcd, equal hashes pass even if the compact revisions differ.
-        check(answer(2, 7, 6, 12), Initial::Equal);
-        check(answer(2, 8, 5, 12), Initial::Differs);
-        check(answer(2, 8, 6, 12), Initial::OtherCompaction);
-        check(silent(2, HashError::FutureRevision), Initial::Slow);
-        check(silent(2, HashError::Compacted), Initial::Ahead);
-        check(silent(2, HashError::ClusterMismatch), Initial::Foreign);
+        check(peer(2, 7, 6, 12), InitialVerdict::Equal);
+        check(peer(2, 8, 5, 12), InitialVerdict::Differs);
+        check(peer(2, 8, 6, 12), InitialVerdict::OtherCompaction);
         check(
-            silent(2, HashError::NoAnswer(String::new())),
-            Initial::Silent,
+            failed(2, HashError::FutureRevision),
+            InitialVerdict::PeerBehind,
+        );
+        check(
+            failed(2, HashError::Compacted),
+            InitialVerdict::PeerCompacted,
+        );
+        check(
+            failed(2, HashError::ClusterMismatch),
+            InitialVerdict::OtherCluster,
+        );
+        check(
+            failed(2, HashError::NoAnswer(String::new())),
+            InitialVerdict::Unreachable,
         );
     }
 
     #[test]
     fn healthy_members_raise_no_alarm() {
+        // The hash 7, compacted at revision 5, at revision 10. A peer has its ID before these three.
         let before = own(hash(7, 5, 10), 10);
         // Requests and a compaction came in between.
         let after = own(hash(9, 6, 14), 14);
         let none = HashError::NoAnswer(String::new());
         let peers = [
-            answer(2, 7, 5, 14),
-            answer(3, 8, 6, 11),
-            answer(4, 8, 4, 10),
-            silent(5, none),
-            silent(6, HashError::FutureRevision),
+            peer(2, 7, 5, 14),
+            peer(3, 8, 6, 11),
+            peer(4, 8, 4, 10),
+            failed(5, none),
+            failed(6, HashError::FutureRevision),
         ];
-        assert_eq!(keys(LEADER, &before, &after, &peers), []);
-        assert_eq!(keys(LEADER, &before, &before, &[]), []);
+        assert_eq!(compare_keys(LEADER, &before, &after, &peers), []);
+        assert_eq!(compare_keys(LEADER, &before, &before, &[]), []);
     }
 
     #[test]
-    fn the_keys_of_members_that_differ_are_found() {
+    fn key_check_finds_differing_members() {
+        // The hash 7, compacted at revision 5, at revision 10. A peer has its ID before these three.
         let before = own(hash(7, 5, 10), 10);
         let found = |after: OwnHash, peers: &[Peer]| -> Vec<u64> {
-            let found = keys(LEADER, &before, &after, peers);
-            found.iter().map(Finding::member).collect()
+            compare_keys(LEADER, &before, &after, peers)
+                .iter()
+                .map(Finding::member)
+                .collect()
         };
-        assert_eq!(found(before, &[answer(2, 8, 5, 10)]), [2]);
-        assert_eq!(found(before, &[answer(2, 7, 5, 11)]), [2]);
-        assert_eq!(found(before, &[answer(2, 8, 6, 10)]), [2]);
+        assert_eq!(found(before, &[peer(2, 8, 5, 10)]), [2]);
+        assert_eq!(found(before, &[peer(2, 7, 5, 11)]), [2]);
+        assert_eq!(found(before, &[peer(2, 8, 6, 10)]), [2]);
         // The leader's own finding comes first, then all findings of each member.
         let changed = own(hash(8, 5, 10), 10);
-        let peers = [answer(2, 7, 5, 10), answer(3, 9, 5, 11)];
+        let peers = [peer(2, 7, 5, 10), peer(3, 9, 5, 11)];
         assert_eq!(found(changed, &peers), [LEADER, 3, 3]);
         assert!(found(own(hash(8, 5, 11), 11), &peers[..1]).is_empty());
     }
 
     #[test]
-    fn a_compaction_is_checked_when_all_have_its_hash() {
+    fn compaction_check_needs_every_hash() {
         let own = hash(7, 5, 10);
-        let good = |id| answer(id, 7, 5, 12);
-        let judge = |peers: &[Peer]| judge_compaction(LEADER, &own, peers);
-        assert_eq!(judge(&[good(2), good(3)]), CompactionVerdict::Agreed);
+        let agreeing = |id| peer(id, 7, 5, 12);
+        let judge = |peers: &[Peer]| compare_compaction(LEADER, &own, peers);
+        assert_eq!(
+            judge(&[agreeing(2), agreeing(3)]),
+            CompactionVerdict::Agreed
+        );
         // One member has another compact revision, and one returns no hash.
-        let other = answer(2, 9, 4, 12);
-        let none = silent(3, HashError::Compacted);
+        let other = peer(2, 9, 4, 12);
+        let none = failed(3, HashError::Compacted);
         let incomplete = CompactionVerdict::Incomplete { compared: 0 };
         assert_eq!(judge(&[other.clone(), none.clone()]), incomplete);
         let incomplete = CompactionVerdict::Incomplete { compared: 1 };
-        assert_eq!(judge(&[good(2), none]), incomplete);
+        assert_eq!(judge(&[agreeing(2), none]), incomplete);
     }
 
     #[test]
@@ -315,7 +345,7 @@ mod tests {
         let own = hash(7, 5, 10);
         let check = |peers: &[Peer], expected: &[u64], hashes: &[u32]| {
             let CompactionVerdict::Differ { alarms, groups } =
-                judge_compaction(LEADER, &own, peers)
+                compare_compaction(LEADER, &own, peers)
             else {
                 panic!("{peers:?}");
             };
@@ -323,16 +353,31 @@ mod tests {
             let found: Vec<u32> = groups.iter().map(|(hash, _)| *hash).collect();
             assert_eq!(found, hashes, "{peers:?}");
         };
-        let at = |id, hash| answer(id, hash, 5, 12);
-        let lost = |id| silent(id, HashError::NoAnswer(String::new()));
-        check(&[at(2, 7), at(3, 8)], &[3], &[8]);
+
+        // Each check has the peers, the members that get an alarm, and the hashes outside the majority.
+        let with_hash = |id, hash| peer(id, hash, 5, 12);
+        let unreachable = |id| failed(id, HashError::NoAnswer(String::new()));
+        check(&[with_hash(2, 7), with_hash(3, 8)], &[3], &[8]);
         // The leader itself.
-        check(&[at(2, 8), at(3, 8)], &[LEADER], &[7]);
-        check(&[at(2, 8)], &[WHOLE_CLUSTER], &[7, 8]);
-        check(&[at(2, 8), at(3, 9)], &[WHOLE_CLUSTER], &[7, 8, 9]);
+        check(&[with_hash(2, 8), with_hash(3, 8)], &[LEADER], &[7]);
+        check(&[with_hash(2, 8)], &[WHOLE_CLUSTER], &[7, 8]);
+        check(
+            &[with_hash(2, 8), with_hash(3, 9)],
+            &[WHOLE_CLUSTER],
+            &[7, 8, 9],
+        );
         // Members that cannot be compared count for the quorum, and not for a side.
-        check(&[at(2, 8), lost(3)], &[WHOLE_CLUSTER], &[7, 8]);
-        let five = [at(2, 7), at(3, 7), at(4, 8), at(5, 9)];
+        check(
+            &[with_hash(2, 8), unreachable(3)],
+            &[WHOLE_CLUSTER],
+            &[7, 8],
+        );
+        let five = [
+            with_hash(2, 7),
+            with_hash(3, 7),
+            with_hash(4, 8),
+            with_hash(5, 9),
+        ];
         check(&five, &[4, 5], &[8, 9]);
     }
 }

@@ -99,10 +99,12 @@ impl RaftQueue {
 /// Runs the raft thread until it is stopped, or a fatal error occurs.
 pub(crate) fn run(raft: Raft, inputs: &Receiver<RaftInput>) {
     let shared = Arc::clone(&raft.shared);
-    let (queue, tick) = (&shared.to_raft, shared.settings.tick);
+    let queue = &shared.to_raft;
+    let tick = shared.settings.tick;
     *queue.raft.lock() = Some(Box::new(raft));
     let mut last_tick = Instant::now();
     let mut batch = Vec::new();
+
     loop {
         batch.extend(inputs.recv_deadline(last_tick + tick));
         let mut locked = queue.raft.lock();
@@ -113,7 +115,7 @@ pub(crate) fn run(raft: Raft, inputs: &Receiver<RaftInput>) {
             queue.run_round(raft, |raft| {
                 raft.take_inputs(batch.drain(..));
                 if last_tick.elapsed() >= tick {
-                    raft.note_late(last_tick.elapsed(), tick);
+                    raft.record_late_heartbeat(last_tick.elapsed(), tick);
                     last_tick = Instant::now();
                     raft.tick(tick);
                     // A single member writes and applies small batches in this thread, which saves it more wake-ups.
@@ -123,6 +125,7 @@ pub(crate) fn run(raft: Raft, inputs: &Receiver<RaftInput>) {
                 }
             });
         }
+
         // Dropping raft ends the log and fetch threads.
         if locked.take_if(|raft| raft.pending.stop).is_some() {
             return;

@@ -19,7 +19,7 @@ pub(super) struct Rounds(HashMap<u64, Round>);
 
 struct Round {
     began: Instant,
-    asked: Instant,
+    sent_at: Instant,
     /// The leader that got the request. 0 if there was none: the driver then holds the request for the next leader.
     leader: u64,
     readers: Vec<Reader>,
@@ -30,7 +30,7 @@ impl Rounds {
     pub fn begin(&mut self, number: u64, readers: Vec<Reader>, leader: u64, now: Instant) {
         let round = Round {
             began: now,
-            asked: now,
+            sent_at: now,
             leader,
             readers,
         };
@@ -51,12 +51,13 @@ impl Rounds {
     /// Returns the timed-out requests to retry, and the number of their readers. Drops rounds that have no readers
     /// left.
     pub fn take_overdue(&mut self, leader: u64, now: Instant) -> (Vec<u64>, usize) {
-        let (mut numbers, mut readers) = (Vec::new(), 0);
+        let mut numbers = Vec::new();
+        let mut readers = 0;
         self.0.retain(|number, round| {
             round.readers.retain(|reader| !reader.is_closed());
-            if !round.readers.is_empty() && now.duration_since(round.asked) >= RETRY_TIMEOUT {
+            if !round.readers.is_empty() && now.duration_since(round.sent_at) >= RETRY_TIMEOUT {
                 readers += round.readers.len();
-                round.asked = now;
+                round.sent_at = now;
                 if round.leader != 0 || leader != 0 {
                     numbers.push(*number);
                 }
@@ -68,11 +69,11 @@ impl Rounds {
     }
 
     /// Returns the requests to retry at once after a leader change. The previous leader will not answer them.
-    pub fn led_by(&mut self, leader: u64, now: Instant) -> Vec<u64> {
+    pub fn take_after_leader_change(&mut self, leader: u64, now: Instant) -> Vec<u64> {
         let mut numbers = Vec::new();
         for (number, round) in &mut self.0 {
             if round.leader != 0 {
-                round.asked = now;
+                round.sent_at = now;
                 numbers.push(*number);
             }
             round.leader = leader;
@@ -88,28 +89,30 @@ mod tests {
     const MOMENT: Duration = Duration::from_millis(10);
 
     #[test]
-    fn a_new_leader_is_asked_at_once_for_what_the_last_one_took_along() {
+    fn leader_change_retries_at_once() {
         let mut rounds = Rounds::default();
-        let (reader, _waits) = oneshot::channel();
+        let (reader, _receiver) = oneshot::channel();
         let mut now = Instant::now();
+        // Round 1 is sent to the leader 7, which is then replaced by 8.
         rounds.begin(1, vec![reader], 7, now);
         now += MOMENT;
         assert_eq!(rounds.take_overdue(7, now), (vec![], 0));
-        assert_eq!(rounds.led_by(8, now), vec![1_u64]);
+        assert_eq!(rounds.take_after_leader_change(8, now), vec![1_u64]);
         // Only once: afterwards the usual timeout applies.
         now += RETRY_TIMEOUT - MOMENT;
         assert_eq!(rounds.take_overdue(8, now), (vec![], 0));
         now += MOMENT;
         assert_eq!(rounds.take_overdue(8, now), (vec![1], 1));
         assert!(rounds.take_round(1).is_some());
-        assert!(rounds.led_by(9, now).is_empty());
+        assert!(rounds.take_after_leader_change(9, now).is_empty());
     }
 
     #[test]
-    fn without_a_leader_the_driver_holds_the_question_for_the_next() {
+    fn leaderless_round_is_not_sent_twice() {
         let mut rounds = Rounds::default();
-        let [(early, _waits), (late, _waits_too)] = [oneshot::channel(), oneshot::channel()];
+        let [(early, _receiver), (late, _late_receiver)] = [oneshot::channel(), oneshot::channel()];
         let mut now = Instant::now();
+        // Round 1 is sent to the leader 7. Round 2 begins without a leader.
         rounds.begin(1, vec![early], 7, now);
         rounds.begin(2, vec![late], 0, now);
         now += RETRY_TIMEOUT;
@@ -117,20 +120,20 @@ mod tests {
         assert_eq!(rounds.take_overdue(0, now), (vec![1], 2));
         now += RETRY_TIMEOUT;
         assert_eq!(rounds.take_overdue(0, now), (vec![], 2));
-        assert!(rounds.led_by(8, now).is_empty());
+        assert!(rounds.take_after_leader_change(8, now).is_empty());
         // After another leader change, both are retried.
-        let mut again = rounds.led_by(9, now);
-        again.sort_unstable();
-        assert_eq!(again, vec![1_u64, 2]);
+        let mut retried = rounds.take_after_leader_change(9, now);
+        retried.sort_unstable();
+        assert_eq!(retried, vec![1_u64, 2]);
     }
 
     #[test]
     fn a_round_without_readers_is_not_retried() {
         let mut rounds = Rounds::default();
-        let (reader, waits) = oneshot::channel();
+        let (reader, receiver) = oneshot::channel();
         let now = Instant::now();
         rounds.begin(1, vec![reader], 7, now);
-        drop(waits);
+        drop(receiver);
         assert_eq!(rounds.take_overdue(7, now + RETRY_TIMEOUT), (vec![], 0));
         assert!(rounds.take_round(1).is_none());
     }

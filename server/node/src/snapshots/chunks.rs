@@ -1,4 +1,4 @@
-//! Cuts the bytes of a snapshot into pieces, and queues them for its receiver.
+//! Cuts the bytes of a snapshot into chunks, and queues them for its receiver.
 
 use std::{
     io::{self, ErrorKind, Write},
@@ -16,25 +16,25 @@ use tokio::{
 use crate::{pace::Pace, shared::Shared};
 
 /// A receiver must take this much within [`STALL_TIMEOUT`].
-const PIECE_BYTES: usize = 8 * SnapshotFile::BLOB_BYTES;
+const CHUNK_BYTES: usize = 8 * SnapshotFile::BLOB_BYTES;
 /// Bytes that are queued together, so that they wake the receiver once.
-const BATCH_BYTES: usize = 4 * PIECE_BYTES;
-/// Maximum number of queued pieces.
-pub(super) const WAITING_PIECES: usize = 4 * BATCH_BYTES / PIECE_BYTES;
+const BATCH_BYTES: usize = 4 * CHUNK_BYTES;
+/// Maximum number of queued chunks.
+pub(super) const MAX_QUEUED_CHUNKS: usize = 4 * BATCH_BYTES / CHUNK_BYTES;
 
 /// A writer for a blocking thread of the runtime.
-pub(super) struct Pieces {
+pub(super) struct ChunkWriter {
     batch: BytesMut,
-    pieces: mpsc::Sender<io::Result<Bytes>>,
+    chunks: mpsc::Sender<io::Result<Bytes>>,
     /// If the writer gives way to clients.
     pace: Option<(Arc<Shared>, Pace)>,
 }
 
-impl Pieces {
-    pub fn new(pieces: &mpsc::Sender<io::Result<Bytes>>) -> Self {
+impl ChunkWriter {
+    pub fn new(chunks: &mpsc::Sender<io::Result<Bytes>>) -> Self {
         Self {
             batch: BytesMut::new(),
-            pieces: pieces.clone(),
+            chunks: chunks.clone(),
             pace: None,
         }
     }
@@ -45,12 +45,12 @@ impl Pieces {
     }
 }
 
-impl Write for Pieces {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let room = BATCH_BYTES - self.batch.len();
-        self.batch.reserve(room);
+        let free = BATCH_BYTES - self.batch.len();
+        self.batch.reserve(free);
         // More would move the batch to a larger buffer.
-        let taken = bytes.len().min(room);
+        let taken = bytes.len().min(free);
         self.batch.extend_from_slice(&bytes[..taken]);
         if self.batch.len() == BATCH_BYTES {
             self.flush()?;
@@ -61,10 +61,10 @@ impl Write for Pieces {
     fn flush(&mut self) -> io::Result<()> {
         let batch = std::mem::take(&mut self.batch).freeze();
         let send = || {
-            batch.chunks(PIECE_BYTES).try_for_each(|piece| {
+            batch.chunks(CHUNK_BYTES).try_for_each(|chunk| {
                 failpoint::SNAP_BEFORE_SEND_PIECE.hit();
-                let piece = Ok(batch.slice_ref(piece));
-                Handle::current().block_on(self.pieces.send_timeout(piece, STALL_TIMEOUT))
+                let chunk = Ok(batch.slice_ref(chunk));
+                Handle::current().block_on(self.chunks.send_timeout(chunk, STALL_TIMEOUT))
             })
         };
         let sent = match &mut self.pace {

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 #[derive(Debug, Default)]
 struct Transfers {
     /// Start times of the transfers in progress.
-    under_way: Vec<Instant>,
+    in_flight: Vec<Instant>,
     successes: u64,
     failures: u64,
     time: Option<Histogram<10>>,
@@ -39,7 +39,7 @@ type TransfersByPeer = Mutex<BTreeMap<u64, Transfers>>;
 /// Counters and histograms of snapshots and probes.
 #[derive(Debug)]
 pub(crate) struct Snapshots {
-    made: Histogram<17>,
+    created: Histogram<17>,
     synced: Histogram<14>,
     saved: Histogram<10>,
     /// 1 while a snapshot is being installed, otherwise 0.
@@ -52,7 +52,7 @@ pub(crate) struct Snapshots {
 impl Default for Snapshots {
     fn default() -> Self {
         Self {
-            made: Histogram::new(0.01, 2.0),
+            created: Histogram::new(0.01, 2.0),
             synced: Histogram::seconds(),
             saved: Histogram::new(0.1, 2.0),
             installing: AtomicU64::new(0),
@@ -66,7 +66,7 @@ impl Default for Snapshots {
 impl Snapshots {
     /// Records a snapshot that was created for a client or a member.
     pub fn record_created(&self, time: Duration) {
-        self.made.observe_seconds(time);
+        self.created.observe_seconds(time);
     }
 
     /// Records a received snapshot. `sync` is a part of `time`.
@@ -76,16 +76,16 @@ impl Snapshots {
     }
 
     /// Records the start of a transfer to a member.
-    pub fn send_began(&self, to: u64) {
+    pub fn record_send_start(&self, to: u64) {
         let mut sends = self.sends.lock();
-        sends.entry(to).or_default().under_way.push(Instant::now());
+        sends.entry(to).or_default().in_flight.push(Instant::now());
     }
 
     /// Records the end of a transfer to a member. It may have failed before it started.
-    pub fn send_ended(&self, to: u64, success: bool) {
+    pub fn record_send_end(&self, to: u64, success: bool) {
         let mut sends = self.sends.lock();
         let transfers = sends.entry(to).or_default();
-        let began = transfers.under_way.pop();
+        let began = transfers.in_flight.pop();
         transfers.record_end(began, success);
     }
 
@@ -94,9 +94,9 @@ impl Snapshots {
     pub fn receive(&self, from: u64) -> ReceiveGuard<'_> {
         let began = Instant::now();
         let mut receives = self.receives.lock();
-        receives.entry(from).or_default().under_way.push(began);
+        receives.entry(from).or_default().in_flight.push(began);
         ReceiveGuard {
-            of: self,
+            metrics: self,
             from,
             began,
             success: false,
@@ -104,23 +104,25 @@ impl Snapshots {
     }
 
     /// Clears the transfers to a removed member. As in etcd, its series stay.
-    pub fn removed_peer(&self, id: u64) {
+    pub fn record_removed_peer(&self, id: u64) {
         if let Some(transfers) = self.sends.lock().get_mut(&id) {
-            transfers.under_way.clear();
+            transfers.in_flight.clear();
         }
     }
 
     /// Records the round-trip time of a probe.
-    pub fn round_trip(&self, to: u64, time: Duration) {
-        let mut all = self.round_trips.lock();
-        let of = all.entry(to).or_insert_with(|| Histogram::new(0.0001, 2.0));
-        of.observe_seconds(time);
+    pub fn record_round_trip(&self, to: u64, time: Duration) {
+        let mut round_trips = self.round_trips.lock();
+        let histogram = round_trips
+            .entry(to)
+            .or_insert_with(|| Histogram::new(0.0001, 2.0));
+        histogram.observe_seconds(time);
     }
 }
 
 /// A guard for a snapshot that is being received.
 pub(crate) struct ReceiveGuard<'a> {
-    of: &'a Snapshots,
+    metrics: &'a Snapshots,
     from: u64,
     began: Instant,
     /// Whether the snapshot was accepted.
@@ -129,9 +131,9 @@ pub(crate) struct ReceiveGuard<'a> {
 
 impl Drop for ReceiveGuard<'_> {
     fn drop(&mut self) {
-        let mut receives = self.of.receives.lock();
+        let mut receives = self.metrics.receives.lock();
         let transfers = receives.entry(self.from).or_default();
-        transfers.under_way.retain(|began| *began != self.began);
+        transfers.in_flight.retain(|began| *began != self.began);
         transfers.record_end(Some(self.began), self.success);
     }
 }
@@ -141,7 +143,7 @@ pub(crate) fn write(snapshots: &Snapshots, text: &mut Text) {
     text.histogram(
         "etcd_disk_backend_snapshot_duration_seconds",
         "The latency distribution of backend snapshots.",
-        &snapshots.made,
+        &snapshots.created,
     );
     text.histogram(
         "etcd_snap_db_fsync_duration_seconds",
@@ -158,14 +160,16 @@ pub(crate) fn write(snapshots: &Snapshots, text: &mut Text) {
         "1 if the server is applying the incoming snapshot. 0 if none.",
         snapshots.installing.load(Relaxed) as f64,
     );
+
     write_transfers(&snapshots.sends, "send", "To", "sends", text);
     write_transfers(&snapshots.receives, "receive", "From", "receives", text);
+
     let round_trips = snapshots.round_trips.lock();
     if !round_trips.is_empty() {
         let name = "etcd_network_peer_round_trip_time_seconds";
         text.family(name, "histogram", "Round-Trip-Time histogram between peers");
-        for (id, of) in round_trips.iter() {
-            text.histogram_values(name, &format!("To=\"{id:x}\""), of);
+        for (id, histogram) in round_trips.iter() {
+            text.histogram_values(name, &format!("To=\"{id:x}\""), histogram);
         }
     }
 }
@@ -174,53 +178,56 @@ fn write_transfers(
     by_peer: &TransfersByPeer,
     verb: &str,
     label: &str,
-    verbs: &str,
+    plural: &str,
     text: &mut Text,
 ) {
     let by_peer = by_peer.lock();
-    let of = |id: &u64| format!("{label}=\"{id:x}\"");
-    let mut family = |end: &str, kind: &str, help: &str, value: fn(&Transfers) -> Option<f64>| {
-        let values = by_peer
-            .iter()
-            .filter_map(|(id, transfers)| Some((id, value(transfers)?)));
-        let values: Vec<(&u64, f64)> = values.collect();
-        if values.is_empty() {
-            return;
-        }
-        let name = format!("etcd_network_snapshot_{verb}_{end}");
-        text.family(&name, kind, help);
-        for (id, value) in values {
-            text.value(&name, &of(id), value);
-        }
-    };
-    family(
+    let peer_label = |id: &u64| format!("{label}=\"{id:x}\"");
+    let mut write_family =
+        |suffix: &str, kind: &str, help: &str, value: fn(&Transfers) -> Option<f64>| {
+            let values: Vec<(&u64, f64)> = by_peer
+                .iter()
+                .filter_map(|(id, transfers)| Some((id, value(transfers)?)))
+                .collect();
+            if values.is_empty() {
+                return;
+            }
+            let name = format!("etcd_network_snapshot_{verb}_{suffix}");
+            text.family(&name, kind, help);
+            for (id, value) in values {
+                text.value(&name, &peer_label(id), value);
+            }
+        };
+
+    write_family(
         "success",
         "counter",
-        &format!("Total number of successful snapshot {verbs}"),
+        &format!("Total number of successful snapshot {plural}"),
         |transfers| (transfers.successes > 0).then_some(transfers.successes as f64),
     );
-    family(
+    write_family(
         "failures",
         "counter",
         &format!("Total number of snapshot {verb} failures"),
         |transfers| (transfers.failures > 0).then_some(transfers.failures as f64),
     );
-    family(
+    write_family(
         "inflights_total",
         "gauge",
-        &format!("Total number of inflight snapshot {verbs}"),
-        |transfers| Some(transfers.under_way.len() as f64),
+        &format!("Total number of inflight snapshot {plural}"),
+        |transfers| Some(transfers.in_flight.len() as f64),
     );
+
     let timed: Vec<(&u64, &Histogram<10>)> = by_peer
         .iter()
         .filter_map(|(id, transfers)| Some((id, transfers.time.as_ref()?)))
         .collect();
     if !timed.is_empty() {
         let name = format!("etcd_network_snapshot_{verb}_total_duration_seconds");
-        let help = format!("Total latency distributions of v3 snapshot {verbs}");
+        let help = format!("Total latency distributions of v3 snapshot {plural}");
         text.family(&name, "histogram", &help);
         for (id, time) in timed {
-            text.histogram_values(&name, &of(id), time);
+            text.histogram_values(&name, &peer_label(id), time);
         }
     }
 }

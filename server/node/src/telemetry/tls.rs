@@ -6,71 +6,74 @@ use metrics::Text;
 use tls::{Tls, TlsState};
 
 /// Writes the metrics of all listeners. A member without any TLS reports only its client connections.
-pub(crate) fn write(all: &[Arc<Tls>], text: &mut Text) {
-    let standings: Vec<Arc<TlsState>> = all.iter().map(|tls| tls.status()).collect();
-    let used =
-        |standing: &&TlsState| standing.not_after.is_some() || standing.bundle_sha256.is_some();
-    let standings: Vec<&TlsState> = standings.iter().map(Arc::as_ref).filter(used).collect();
-    let of = |standing: &TlsState| format!("listener=\"{}\"", standing.name);
-    let each = |value: &dyn Fn(&TlsState) -> f64| -> Vec<(String, f64)> {
-        let rows = standings
+pub(crate) fn write(listeners: &[Arc<Tls>], text: &mut Text) {
+    let states: Vec<Arc<TlsState>> = listeners.iter().map(|tls| tls.status()).collect();
+    let is_used = |state: &&TlsState| state.not_after.is_some() || state.bundle_sha256.is_some();
+    let states: Vec<&TlsState> = states.iter().map(Arc::as_ref).filter(is_used).collect();
+    let label = |state: &TlsState| format!("listener=\"{}\"", state.name);
+    let rows_by_listener = |value: &dyn Fn(&TlsState) -> f64| -> Vec<(String, f64)> {
+        states
             .iter()
-            .map(|&standing| (of(standing), value(standing)));
-        rows.collect()
+            .map(|&state| (label(state), value(state)))
+            .collect()
     };
-    let bundles = standings.iter().filter_map(|&standing| {
-        let sha256 = standing.bundle_sha256.as_ref()?;
-        Some((format!("{},sha256=\"{sha256}\"", of(standing)), 1.0))
+
+    let bundles = states.iter().filter_map(|&state| {
+        let sha256 = state.bundle_sha256.as_ref()?;
+        Some((format!("{},sha256=\"{sha256}\"", label(state)), 1.0))
     });
-    family(
+    write_family(
         text,
         "cairn_tls_bundle_info",
         "gauge",
         "SHA-256 of the file of trusted CAs that is in use.",
         bundles.collect(),
     );
+
     let mut not_after = Vec::new();
-    for &standing in &standings {
-        let shown = standing.not_after.map(|time| (of(standing), time as f64));
-        let called = standing.client_not_after.map(|time| {
-            let name = standing.name;
+    for &state in &states {
+        let server = state.not_after.map(|time| (label(state), time as f64));
+        let client = state.client_not_after.map(|time| {
+            let name = state.name;
             (format!("listener=\"{name}-calls\""), time as f64)
         });
-        not_after.extend(shown.into_iter().chain(called));
+        not_after.extend(server.into_iter().chain(client));
     }
-    family(
+    write_family(
         text,
         "cairn_tls_certificate_not_after_seconds",
         "gauge",
         "Expiry time of the certificate in use, in seconds since 1970.",
         not_after,
     );
-    family(
+
+    write_family(
         text,
         "cairn_tls_reloads_total",
         "counter",
         "How often new TLS files came into use.",
-        each(&|standing| standing.reloads as f64),
+        rows_by_listener(&|state| state.reloads as f64),
     );
-    family(
+    write_family(
         text,
         "cairn_tls_reload_failures_total",
         "counter",
         "How often new TLS files could not be used.",
-        each(&|standing| standing.failures as f64),
+        rows_by_listener(&|state| state.failures as f64),
     );
-    family(
+    write_family(
         text,
         "cairn_tls_reload_failing",
         "gauge",
         "Whether the TLS files that are there now cannot be used. 1 if so, 0 otherwise.",
-        each(&|standing| f64::from(u8::from(standing.failing))),
+        rows_by_listener(&|state| f64::from(u8::from(state.failing))),
     );
-    let clients = [false, true].map(|secured| {
-        let count = listen::count_clients(secured) as f64;
-        (format!("tls=\"{secured}\""), count)
+
+    let clients = [false, true].map(|is_tls| {
+        let count = listen::count_clients(is_tls) as f64;
+        (format!("tls=\"{is_tls}\""), count)
     });
-    family(
+    write_family(
         text,
         "cairn_client_connections",
         "gauge",
@@ -79,7 +82,7 @@ pub(crate) fn write(all: &[Arc<Tls>], text: &mut Text) {
     );
 }
 
-fn family(text: &mut Text, name: &str, kind: &str, help: &str, rows: Vec<(String, f64)>) {
+fn write_family(text: &mut Text, name: &str, kind: &str, help: &str, rows: Vec<(String, f64)>) {
     if !rows.is_empty() {
         text.family(name, kind, help);
     }

@@ -1,0 +1,389 @@
+//! A running node: the order in which its parts start and stop.
+
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Arc, atomic::Ordering},
+    thread::{Builder, JoinHandle},
+    time::Instant,
+};
+
+use anyhow::Context;
+use budget::Budget;
+use config::Config;
+use consensus::{Append, Boot, Driver, FetchRequest};
+use crossbeam_channel::{Receiver, unbounded};
+use datadir::{DataPaths, has_data};
+use parking_lot::Mutex;
+use state::Published;
+use tokio::{sync::mpsc, task::JoinSet};
+use wal::{OsVfs, Reader, Wal};
+
+use crate::{
+    addresses,
+    apply::{self, Applier, ApplyInput},
+    auth,
+    backend::NodeBackend,
+    compactor, corruption, disk, downgrade, hasher, interceptor, log, open, peer_runtime, peers,
+    raft::{self, Outbox, Pending, Raft, RaftInput, RaftQueue},
+    reclaim,
+    security::MemberTls,
+    shared::{Settings, Shared, SharedParts, Snapshot, StopReason, min_lease_ttl},
+    sweeper, tasks, truncate,
+};
+
+/// A running node.
+pub(crate) struct Node {
+    shared: Arc<Shared>,
+    threads: Vec<JoinHandle<()>>,
+    tasks: JoinSet<()>,
+    peer_runtime: tokio::runtime::Handle,
+}
+
+/// The receiving ends of the channels to the node's threads.
+struct ThreadInputs {
+    raft: Receiver<RaftInput>,
+    log: Receiver<Append>,
+    fetch: Receiver<FetchRequest>,
+    apply: std::sync::mpsc::Receiver<ApplyInput>,
+    sweep: Receiver<sweeper::Job>,
+}
+
+impl Node {
+    /// Opens the data directory and starts all threads and tasks. A member with the bootstrap guard (`is_guarded`)
+    /// refuses to start if the cluster has removed it.
+    ///
+    /// # Errors
+    /// The node cannot start. The error says what to do, and nothing is changed.
+    pub async fn start(config: &Config, is_guarded: bool, tls: &MemberTls) -> anyhow::Result<Self> {
+        let election_timeout = config.heartbeat * u32::try_from(config.election_ticks)?;
+        let local_address = addresses::local_address(config);
+        let client = peer::Client::new(tls.peer(), config.raft_write_timeout, local_address);
+        let interceptor = interceptor::open(config)?;
+
+        let had_data = has_data(config)?;
+        let disk_policy = disk::Policy::from_config(config);
+        disk_policy
+            .release_ballast()
+            .context("could not delete the ballast file in the data directory")?;
+        let mut data = open::open(config, min_lease_ttl(election_timeout), &client).await?;
+
+        // Refuse data that this member must not serve.
+        let members = &data.machine.published().members;
+        if is_guarded && members.is_removed(data.metadata.node_id) {
+            return Err(contract::Refusal::Removed.into());
+        }
+        let settings = Settings::new(config, &data.metadata, election_timeout);
+        if had_data && config.initial_corrupt_check {
+            check_for_corruption(&settings, &data.machine.published(), &client).await?;
+        }
+
+        let driver = create_driver(config, settings.member_id, data.boot)?;
+        let (to_raft, raft_inputs) = RaftQueue::new();
+        // Crossbeam's receiver yields the core before it sleeps, and a message cannot wake it meanwhile. That lets batches
+        // gather for raft and the log. For apply, it only delays the responses.
+        let (to_apply, apply_inputs) = std::sync::mpsc::channel();
+        let (to_log, appends) = unbounded();
+        let (to_fetch, fetches) = unbounded();
+        let (to_sweeper, sweep_jobs) = unbounded();
+        let (to_hasher, compactions) = mpsc::unbounded_channel();
+
+        let access = auth::Access::from_config(config, data.machine.tokens())?;
+        let budget = Budget::new(config.client_memory_bytes);
+        data.machine.limit_responses(budget.max_response_bytes());
+        let shared = Arc::new(Shared::new(SharedParts {
+            settings,
+            engine: data.engine,
+            snapshot_folder: data.snapshot_folder,
+            published: data.machine.published(),
+            log: data.wal.reader(),
+            alone_from: data.alone_from,
+            lessor: data.machine.lessor(),
+            access,
+            interceptor,
+            tls: tls.all(),
+            extensive_metrics: config.extensive_metrics,
+            budget,
+            to_raft,
+            to_apply,
+        }));
+
+        let peer_runtime = peer_runtime::start().context("could not start the peer thread")?;
+        let transport = peers::start(&shared, client, &data.members, &peer_runtime);
+        let outbox: Outbox = Arc::new(move |messages| transport.send(messages));
+
+        let wal_reader = data.wal.reader();
+        let wal = Arc::new(Mutex::new(data.wal));
+        let applier = Applier {
+            machine: data.machine,
+            shared: Arc::clone(&shared),
+            engines: data.engines,
+            flush_at_bytes: apply::FLUSH_AT_LOG_BYTES.min(config.wal_segment_bytes as usize / 2),
+            runtime: tokio::runtime::Handle::current(),
+            to_hasher,
+            unflushed_bytes: 0,
+            flushed_at: Instant::now(),
+            to_sweeper,
+            sweep_number: 0,
+            sweep_began: None,
+            is_drained: true,
+            is_failed: false,
+        };
+        let raft = Raft {
+            driver,
+            wal: Arc::clone(&wal),
+            shared: Arc::clone(&shared),
+            to_log,
+            to_fetch,
+            outbox,
+            applier: Arc::new(Mutex::new(applier)),
+            pending: Pending::default(),
+        };
+        let inputs = ThreadInputs {
+            raft: raft_inputs,
+            log: appends,
+            fetch: fetches,
+            apply: apply_inputs,
+            sweep: sweep_jobs,
+        };
+
+        // The start can no longer be refused, and the state changes from here on.
+        data.leftovers.clear()?;
+        let threads = spawn_threads(&shared, raft, wal_reader, inputs)?;
+        let tasks = spawn_tasks(&shared, config, wal, compactions, disk_policy);
+        Ok(Self {
+            shared,
+            threads,
+            tasks,
+            peer_runtime,
+        })
+    }
+
+    /// The backend for the client API.
+    pub fn backend(&self) -> NodeBackend {
+        NodeBackend::new(Arc::clone(&self.shared))
+    }
+
+    /// The memory budget for clients.
+    pub fn budget(&self) -> Budget {
+        self.shared.budget.clone()
+    }
+
+    /// The ID of the cluster that the data belongs to.
+    pub fn cluster_id(&self) -> u64 {
+        self.shared.settings.cluster_id
+    }
+
+    /// This member's ID.
+    pub fn member_id(&self) -> u64 {
+        self.shared.settings.member_id
+    }
+
+    /// Returns a function that reports raft's status, with the names of raft's own JSON. Votes and progress are
+    /// omitted, because only the raft thread has them.
+    pub fn raft_status(&self) -> impl Fn() -> serde_json::Value + Send + Sync + use<> {
+        let shared = Arc::clone(&self.shared);
+        move || {
+            let raft = &shared.raft;
+            serde_json::json!({
+                "id": format!("{:x}", shared.settings.member_id),
+                "term": raft.term.load(Ordering::Acquire),
+                "commit": raft.committed.load(Ordering::Acquire),
+                "lead": format!("{:x}", shared.leader()),
+                "raftState": match (shared.is_leader(), shared.leader()) {
+                    (true, _) => "StateLeader",
+                    (false, 0) => "StateCandidate",
+                    (false, _) => "StateFollower",
+                },
+                "applied": shared.applied.load(Ordering::Acquire),
+            })
+        }
+    }
+
+    /// Where the peer port must be served.
+    pub fn peer_runtime(&self) -> &tokio::runtime::Handle {
+        &self.peer_runtime
+    }
+
+    /// The router of the peer port.
+    pub fn peer_router(&self) -> axum::Router {
+        self.shared
+            .transport()
+            .map(Arc::clone)
+            .map_or_else(axum::Router::new, peer::router)
+    }
+
+    /// Transfers leadership, if this member is the leader and another voter is reachable.
+    pub async fn transfer_leadership(&self) {
+        peers::transfer_leadership(&self.shared).await;
+    }
+
+    /// The audit stream, if there is one.
+    pub fn audit(&self) -> Option<Arc<audit::Audit>> {
+        self.shared.interceptor.as_ref()?.audit.clone()
+    }
+
+    /// Waits until the member is known in the cluster and may serve clients.
+    pub async fn wait_ready(&self) {
+        tasks::publish_attributes(&self.shared).await;
+    }
+
+    /// Waits until the node must stop, and returns the reason.
+    pub async fn wait_stop_reason(&self) -> StopReason {
+        let mut stop_reason = self.shared.stop_reason.subscribe();
+        loop {
+            if let Some(reason) = stop_reason.borrow_and_update().clone() {
+                return reason;
+            }
+            if stop_reason.changed().await.is_err() {
+                return StopReason::Signal;
+            }
+        }
+    }
+
+    /// Stops all threads and tasks. Acknowledged writes are always durable, so it only waits for the threads to exit.
+    pub async fn stop(mut self) {
+        self.tasks.shutdown().await;
+        if let Some(transport) = self.shared.transport() {
+            transport.stop();
+        }
+        let _ = self.shared.to_apply.send(ApplyInput::Stop);
+        let _ = self.shared.to_raft.send(RaftInput::Stop);
+
+        let threads = std::mem::take(&mut self.threads);
+        let joined = tokio::task::spawn_blocking(move || {
+            for thread in threads {
+                // A panic has been reported where it was caught.
+                let _ = thread.join();
+            }
+        });
+        let _ = joined.await;
+    }
+}
+
+/// Compares the hash of this member's keys with those of its peers.
+async fn check_for_corruption(
+    settings: &Settings,
+    published: &Published<Snapshot>,
+    client: &peer::Client,
+) -> anyhow::Result<()> {
+    let check = corruption::InitialCheck {
+        member_id: settings.member_id,
+        cluster_id: settings.cluster_id,
+        members: &published.members,
+        client,
+        timeout: settings.request_timeout(),
+    };
+    check
+        .run(published.view.map_snapshot(Snapshot::without_cache_fill))
+        .await
+}
+
+fn create_driver(config: &Config, member_id: u64, boot: Boot) -> anyhow::Result<Driver> {
+    let mut raft_config = consensus::Config::new(member_id);
+    raft_config.election_ticks = config.election_ticks;
+    raft_config.pre_vote = config.pre_vote;
+    raft_config.seed = member_id ^ process_seed();
+
+    let mut driver = Driver::new(raft_config, boot).context("raft cannot start")?;
+    if config.election_tick_advance {
+        driver.advance_election_clock(config.election_ticks.saturating_sub(2));
+    }
+    Ok(driver)
+}
+
+fn spawn_threads(
+    shared: &Arc<Shared>,
+    raft: Raft,
+    wal_reader: Reader<OsVfs>,
+    inputs: ThreadInputs,
+) -> anyhow::Result<Vec<JoinHandle<()>>> {
+    let wal = Arc::clone(&raft.wal);
+    let outbox = Arc::clone(&raft.outbox);
+    let applier = Arc::clone(&raft.applier);
+
+    Ok(vec![
+        spawn_thread(shared, "raft", move |_| raft::run(raft, &inputs.raft))?,
+        spawn_thread(shared, "log", move |shared| {
+            log::run(&wal, shared, &inputs.log, &outbox);
+        })?,
+        spawn_thread(shared, "fetch", move |shared| {
+            log::serve_fetches(&wal_reader, shared, &inputs.fetch);
+        })?,
+        spawn_thread(shared, "apply", move |_| {
+            apply::run(&applier, &inputs.apply);
+        })?,
+        spawn_thread(shared, "sweep", move |shared| {
+            sweeper::run(shared, &inputs.sweep);
+        })?,
+    ])
+}
+
+/// Starts the background tasks. Dropping the set stops them.
+fn spawn_tasks(
+    shared: &Arc<Shared>,
+    config: &Config,
+    wal: Arc<Mutex<Wal<OsVfs>>>,
+    compactions: mpsc::UnboundedReceiver<hasher::Compaction>,
+    disk_policy: disk::Policy,
+) -> JoinSet<()> {
+    let truncation = truncate::Policy {
+        folder: DataPaths::of(config).log,
+        segment_bytes: config.wal_segment_bytes,
+        catch_up_entries: config.catch_up_entries,
+    };
+    let corruption_checks = corruption::CheckIntervals {
+        keys: config.corrupt_check_time,
+        compactions: config.compact_hash_check_time,
+    };
+
+    let mut tasks = tasks::spawn(shared, config.progress_interval);
+    tasks.spawn(hasher::run(Arc::clone(shared), compactions));
+    tasks.spawn(truncate::run(Arc::clone(shared), wal, truncation));
+    corruption::spawn(&mut tasks, shared, corruption_checks);
+    interceptor::spawn(&mut tasks, shared, config);
+    tasks.spawn(reclaim::run(Arc::clone(shared)));
+    tasks.spawn(disk::run(Arc::clone(shared), disk_policy));
+
+    // The tasks of optional features.
+    if config.lease_checkpoint {
+        shared.lock_lessor().enable_checkpoints();
+        tasks.spawn(tasks::checkpoint_leases(Arc::clone(shared)));
+    }
+    if !config.downgrade_check_time.is_zero() {
+        let period = config.downgrade_check_time;
+        tasks.spawn(downgrade::run(Arc::clone(shared), period));
+    }
+    if let Some(policy) = config.auto_compaction {
+        tasks.spawn(compactor::run(Arc::clone(shared), policy));
+    }
+    if let Some(signer) = shared.access.signer() {
+        tasks.spawn(Arc::clone(signer).reload_on_change());
+    }
+    if let Some(verifier) = shared.access.oidc() {
+        tasks.spawn(Arc::clone(verifier).run());
+    }
+    tasks
+}
+
+/// Differs for each start, so that members that start together do not campaign at the same time.
+fn process_seed() -> u64 {
+    let time = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    time.unwrap_or_default().as_nanos() as u64 ^ u64::from(std::process::id())
+}
+
+/// Starts a thread whose panic is fatal, because its state may be inconsistent afterwards.
+fn spawn_thread(
+    shared: &Arc<Shared>,
+    name: &'static str,
+    run: impl FnOnce(&Arc<Shared>) + Send + 'static,
+) -> anyhow::Result<JoinHandle<()>> {
+    let shared = Arc::clone(shared);
+    Builder::new()
+        .name(name.to_owned())
+        .spawn(move || {
+            if catch_unwind(AssertUnwindSafe(|| run(&shared))).is_err() {
+                shared.fail_node(format!("the {name} thread panicked"));
+            }
+        })
+        .with_context(|| format!("could not start the {name} thread"))
+}

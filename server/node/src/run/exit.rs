@@ -1,0 +1,90 @@
+//! How the process ends: its last log lines, its exit code, and the termination message for the operator.
+
+use std::process::ExitCode;
+
+use config::{Config, Guard, Log};
+use contract::Refusal;
+use datadir::failure::Failure;
+use mvcc::Fault;
+use process::{command::FAILED, format_error};
+use tracing::{Level, enabled, error, warn};
+
+use crate::{guard, shared::StopReason};
+
+/// Maximum number of characters of an error in the termination message. The kubelet reads 4 KiB.
+const MAX_TERMINATION_CHARS: usize = 1500;
+
+/// Reports invalid flags as etcd does, and returns the exit code. The error goes to the configured `log`, or to the
+/// default one.
+pub fn report_invalid_flags(problem: &str, log: Option<&Log>) -> ExitCode {
+    let initialized = match log {
+        Some(log) => logging::init(log),
+        None => logging::init_default(false),
+    };
+    match (initialized, log) {
+        (Ok(()), _) if enabled!(Level::WARN) => warn!(error = problem, "failed to verify flags"),
+        // At this log level etcd exits silently.
+        (Ok(()), _) => error!(error = problem, "failed to verify flags"),
+        // The configured log is unusable, so report that in the default one.
+        (Err(error), Some(_)) => return report_invalid_flags(&format_error(&error), None),
+        (Err(error), None) => eprintln!("{problem}\n{}", format_error(&error)),
+    }
+    ExitCode::from(FAILED)
+}
+
+/// Logs why the member stopped or did not start, and returns the exit code.
+pub(super) fn report_outcome(config: &Config, outcome: anyhow::Result<StopReason>) -> ExitCode {
+    match outcome {
+        Ok(StopReason::Signal) => ExitCode::SUCCESS,
+        Ok(StopReason::Removed) => {
+            error!("the member has been permanently removed from the cluster");
+            match &config.guard {
+                // Under the operator, a plain exit would restart the member. etcd's launchers expect success.
+                Some(guard) => report_refusal(guard, &Refusal::Removed),
+                None => ExitCode::SUCCESS,
+            }
+        }
+        Ok(StopReason::Fatal(failure)) => {
+            error!(error = failure.why, "cairn cannot go on");
+            report_failure(config, failure)
+        }
+        Err(error) => {
+            let failure = Failure::from(&error);
+            error!(error = failure.why, "cairn cannot start");
+            match (&config.guard, error.downcast_ref::<Refusal>()) {
+                (Some(guard), Some(refusal)) => report_refusal(guard, refusal),
+                _ => report_failure(config, failure),
+            }
+        }
+    }
+}
+
+/// Returns the exit code of a member that cannot start or continue. If a restart cannot help, the operator gets a
+/// termination message.
+fn report_failure(config: &Config, Failure { why, fault }: Failure) -> ExitCode {
+    if fault == Fault::FullDisk {
+        error!(
+            "the disk is full: free space on it or enlarge it, and start again; nothing that was \
+             acknowledged is lost"
+        );
+    }
+    if fault == Fault::FailedDisk {
+        error!(
+            "the disk fails: check its device and its mount. No acknowledged write is lost as long as a quorum of \
+             members has its data"
+        );
+    }
+
+    let message = || why.chars().take(MAX_TERMINATION_CHARS).collect();
+    match (&config.guard, fault) {
+        (Some(guard), Fault::Data) => report_refusal(guard, &Refusal::Damaged(message())),
+        (Some(guard), Fault::FailedDisk) => report_refusal(guard, &Refusal::DiskFailed(message())),
+        _ => ExitCode::from(FAILED),
+    }
+}
+
+/// Writes the termination message of a refusal, and returns its exit code.
+fn report_refusal(guard: &Guard, refusal: &Refusal) -> ExitCode {
+    guard::write_termination_message(guard, refusal);
+    ExitCode::from(refusal.exit_code())
+}

@@ -1,0 +1,175 @@
+//! Streams a snapshot to a client or a member, as a database file or as the engine's files.
+
+use std::{io, sync::Arc, time::Instant};
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use datadir::{database, engine_files};
+use peer::{OutgoingSnapshot, SnapshotForm, snapshot_index};
+use process::format_error;
+use proto::raftpb::Message;
+use state::Published;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tracing::{info, warn};
+
+use super::chunks::{ChunkWriter, MAX_QUEUED_CHUNKS};
+use crate::shared::{Shared, Snapshot};
+
+/// A database file that is being streamed from a state.
+pub(crate) struct DatabaseStream {
+    pub bytes: u64,
+    pub chunks: mpsc::Receiver<io::Result<Bytes>>,
+}
+
+/// Streams the database file of a state from a blocking thread. Its length is known when this returns. The thread holds
+/// the state and the permit `permit` until the last chunk is read, the receiver is dropped, or the receiver stalls.
+pub(crate) async fn stream_database(
+    shared: &Arc<Shared>,
+    published: Arc<Published<Snapshot>>,
+    permit: Option<OwnedSemaphorePermit>,
+) -> io::Result<DatabaseStream> {
+    let shared = Arc::clone(shared);
+    let (chunks, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
+    let (planned, plan) = oneshot::channel();
+    tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        let began = Instant::now();
+        let view = published.view.map_snapshot(Snapshot::without_cache_fill);
+        let layout = match snapshot::plan_by_size(&view) {
+            Ok(layout) => layout,
+            Err(error) => {
+                let _ = planned.send(Err(error));
+                return;
+            }
+        };
+        let bytes = layout.file_bytes();
+        if planned.send(Ok(bytes)).is_err() {
+            return;
+        }
+        let written = database::write(
+            view.snapshot(),
+            layout,
+            ChunkWriter::new(&chunks).paced(&shared),
+        );
+        report_result(&shared, &chunks, began, written);
+    });
+    let bytes = plan.await.map_err(io::Error::other)??;
+    Ok(DatabaseStream {
+        bytes,
+        chunks: receiver,
+    })
+}
+
+/// Logs and counts the result of streaming a snapshot.
+fn report_result(
+    shared: &Shared,
+    chunks: &mpsc::Sender<io::Result<Bytes>>,
+    began: Instant,
+    written: io::Result<()>,
+) {
+    match written {
+        Ok(()) => {
+            let took = began.elapsed();
+            shared.counters.snapshots.record_created(took);
+            info!(?took, "made a snapshot");
+        }
+        // The reader gets the error, unless it is gone. A stalled reader notices that the end is missing.
+        Err(error) => {
+            info!(%error, "aborted a snapshot");
+            let _ = chunks.try_send(Err(error));
+        }
+    }
+}
+
+/// Opens the state of a snapshot message, in the best format that the receiver supports.
+pub(crate) async fn open(
+    shared: &Arc<Shared>,
+    message: Message,
+    best: SnapshotForm,
+) -> Result<OutgoingSnapshot, String> {
+    let to = message.to.unwrap_or_default();
+    let state = shared
+        .snapshots
+        .open_offer(to, snapshot_index(&message))
+        .ok_or("its state is no longer held")?;
+    shared.counters.snapshots.record_send_start(to);
+    if best == SnapshotForm::EngineFiles {
+        match open_files(shared, &message).await {
+            Ok(snapshot) => {
+                let index = snapshot_index(&snapshot.message);
+                shared.snapshots.switch_to_engine_files(to, index);
+                return Ok(snapshot);
+            }
+            // A disk without hard links, for example.
+            Err(error) => warn!(
+                error = format_error(&error),
+                "could not send the engine's files; sending a database instead"
+            ),
+        }
+    }
+
+    let stream = stream_database(shared, state, None)
+        .await
+        .map_err(|error| error.to_string())?;
+    Ok(OutgoingSnapshot {
+        message,
+        form: SnapshotForm::Database,
+        body: Box::pin(ReceiverStream::new(stream.chunks)),
+    })
+}
+
+/// Creates a checkpoint of the engine, and sends its files from a blocking thread. The engine may have applied newer
+/// entries by then, so the message is updated to the checkpoint's state.
+async fn open_files(shared: &Arc<Shared>, message: &Message) -> anyhow::Result<OutgoingSnapshot> {
+    let to = message.to.unwrap_or_default();
+    let index = snapshot_index(message);
+    let term = message.term.unwrap_or_default();
+    let shared = Arc::clone(shared);
+    let (chunks, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
+    let (opened, snapshot) = oneshot::channel();
+
+    tokio::task::spawn_blocking(move || {
+        let began = Instant::now();
+        let open = || -> anyhow::Result<_> {
+            let checkpoint = shared.engine.load_full().checkpoint()?;
+            let state = engine_files::read_checkpoint(&checkpoint)?;
+            let applied = state.applied;
+            ensure!(applied.index >= index, "the engine lacks entries");
+            // The receiver would get entries of a term that it does not know.
+            ensure!(applied.term <= term, "the leader has changed");
+            ensure!(state.members.get(to).is_some(), "the member was removed");
+            Ok((checkpoint, state::raft_snapshot(&state)))
+        };
+
+        let checkpoint = match open() {
+            Ok((checkpoint, snapshot)) => {
+                if opened.send(Ok(snapshot)).is_err() {
+                    return;
+                }
+                checkpoint
+            }
+            Err(error) => {
+                let _ = opened.send(Err(error));
+                return;
+            }
+        };
+
+        let sent = engine_files::send(&checkpoint, ChunkWriter::new(&chunks));
+        report_result(&shared, &chunks, began, sent);
+        // The receiver waits for the end of the stream.
+        drop(chunks);
+        checkpoint.remove_slowly();
+    });
+
+    let snapshot = snapshot.await.context("its thread ended")??;
+    let message = Message {
+        snapshot: Some(snapshot),
+        ..message.clone()
+    };
+    Ok(OutgoingSnapshot {
+        message,
+        form: SnapshotForm::EngineFiles,
+        body: Box::pin(ReceiverStream::new(receiver)),
+    })
+}
