@@ -5,152 +5,80 @@ use std::{collections::BTreeMap, path::Path, process::Command};
 
 use serde_json::Value;
 
-/// The layer of a crate.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Part {
-    /// Plain structs: no runtime, no RPC library, no engine.
+enum Layer {
+    /// Plain structs: no runtime, no RPC library, no API client, no engine.
     Core,
     /// May use what the core may not.
-    Edge,
+    Io,
 }
 
-use Part::{Core, Edge};
+use Layer::{Core, Io};
 
-/// Every crate of the workspace, and the workspace crates that it may depend on outside of its tests.
-const CRATES: &[(&str, Part, &[&str])] = &[
-    ("proto", Core, &[]),
-    ("failpoint", Core, &[]),
-    ("mvcc", Core, &["failpoint", "proto"]),
-    ("state", Core, &["failpoint", "proto", "mvcc"]),
-    ("bolt", Core, &[]),
-    ("wal", Core, &["failpoint", "proto"]),
-    (
-        "snapshot",
-        Core,
-        &["bolt", "failpoint", "mvcc", "proto", "state", "wal"],
-    ),
-    ("watch", Core, &["proto", "mvcc"]),
-    ("consensus", Core, &["proto"]),
-    ("address", Core, &[]),
-    ("config", Core, &["address"]),
-    ("contract", Core, &[]),
-    ("engine", Edge, &["failpoint", "mvcc"]),
-    ("reload", Edge, &[]),
-    ("tls", Edge, &["reload"]),
-    (
-        "peer",
-        Edge,
-        &["address", "failpoint", "proto", "state", "tls"],
-    ),
-    ("rest", Edge, &["proto"]),
-    ("spans", Edge, &["address"]),
-    ("budget", Edge, &[]),
-    ("http2", Edge, &[]),
-    ("oidc", Edge, &["address", "reload", "tls"]),
-    ("limiter", Edge, &[]),
-    ("audit", Edge, &[]),
-    (
-        "api",
-        Edge,
-        &[
-            "audit",
-            "budget",
-            "failpoint",
-            "rest",
-            "http2",
-            "limiter",
-            "proto",
-            "spans",
-            "state",
-        ],
-    ),
-    ("proxy", Edge, &["address", "proto", "tls"]),
-    ("mcp", Edge, &["oidc", "proto"]),
-    ("discovery", Edge, &["address", "proto", "tls"]),
-    ("archive", Edge, &["address", "proto", "tls"]),
-    (
-        "cairn",
-        Edge,
-        &[
-            "address",
-            "api",
-            "archive",
-            "audit",
-            "bolt",
-            "budget",
-            "config",
-            "consensus",
-            "discovery",
-            "engine",
-            "failpoint",
-            "http2",
-            "limiter",
-            "mcp",
-            "mvcc",
-            "oidc",
-            "peer",
-            "proto",
-            "proxy",
-            "contract",
-            "reload",
-            "snapshot",
-            "spans",
-            "state",
-            "tls",
-            "wal",
-            "watch",
-        ],
-    ),
-    ("checker", Core, &["proto"]),
-    (
-        "sim",
-        Edge,
-        &[
-            "consensus",
-            "checker",
-            "mvcc",
-            "proto",
-            "state",
-            "wal",
-            "watch",
-        ],
-    ),
-    (
-        "fuzz",
-        Edge,
-        &[
-            "api",
-            "archive",
-            "bolt",
-            "config",
-            "consensus",
-            "rest",
-            "http2",
-            "limiter",
-            "mcp",
-            "mvcc",
-            "oidc",
-            "peer",
-            "proto",
-            "contract",
-            "state",
-            "tls",
-            "wal",
-        ],
-    ),
-    ("crds", Edge, &[]),
-    (
-        "operator",
-        Edge,
-        &["crds", "limiter", "proto", "contract", "spans", "tls"],
-    ),
-    ("e2e", Edge, &["checker", "proto"]),
+/// Every crate of the workspace, its layer, and the workspace crates that it may depend on outside of its tests.
+#[rustfmt::skip]
+const CRATES: &[(&str, Layer, &str)] = &[
+    ("address", Core, ""),
+    ("bolt", Core, ""),
+    ("contract", Core, ""),
+    ("crds", Core, ""),
+    ("failpoint", Core, ""),
+    ("proto", Core, ""),
+    ("x509", Core, ""),
+    ("checker", Core, "proto"),
+    ("config", Core, "address"),
+    ("consensus", Core, "proto"),
+    ("mvcc", Core, "failpoint proto"),
+    ("planner", Core, "contract crds proto x509"),
+    ("wal", Core, "failpoint proto"),
+    ("state", Core, "failpoint mvcc proto"),
+    ("watch", Core, "mvcc proto"),
+    ("snapshot", Core, "bolt failpoint mvcc proto state wal"),
+    ("audit", Io, ""),
+    ("budget", Io, ""),
+    ("http2", Io, ""),
+    ("jwt", Io, ""),
+    ("limiter", Io, ""),
+    ("metrics", Io, ""),
+    ("reload", Io, ""),
+    ("rest", Io, "proto"),
+    ("spans", Io, "address"),
+    ("tls", Io, "reload x509"),
+    ("archive", Io, "address proto tls"),
+    ("client", Io, "address config proto tls"),
+    ("discovery", Io, "address proto tls"),
+    ("e2e", Io, "checker proto"),
+    ("engine", Io, "failpoint mvcc"),
+    ("logging", Io, "config"),
+    ("mtls", Io, "contract planner tls"),
+    ("oidc", Io, "address jwt reload tls"),
+    ("proxy", Io, "address metrics proto tls"),
+    ("api", Io, "audit budget failpoint http2 limiter logging metrics proto rest spans state"),
+    ("mcp", Io, "oidc proto"),
+    ("peer", Io, "address failpoint proto state tls"),
+    ("plugin", Io, "crds mtls planner proto tls"),
+    ("process", Io, "logging"),
+    ("sim", Io, "checker consensus mvcc proto state wal watch"),
+    ("datadir", Io, "bolt config consensus contract engine failpoint mvcc peer process snapshot state wal"),
+    ("fuzz", Io, "api archive bolt config consensus contract http2 limiter mcp mvcc oidc peer proto rest \
+        state tls wal"),
+    ("listen", Io, "api budget config contract http2 process spans tls"),
+    ("operator", Io, "contract crds limiter mtls planner plugin proto spans tls"),
+    ("archiver", Io, "archive bolt client config contract datadir engine listen logging metrics mvcc process \
+        proto snapshot state"),
+    ("cli", Io, "address api budget client config datadir discovery engine failpoint listen logging mcp \
+        metrics mvcc oidc process proto proxy snapshot state tls wal"),
+    ("node", Io, "api archive audit budget client config consensus contract datadir discovery engine \
+        failpoint http2 jwt limiter listen logging metrics mvcc oidc peer process proto reload \
+        snapshot spans state tls wal watch"),
+    ("cairn", Io, "archiver cli config failpoint node process state"),
 ];
 
 /// Dependencies that no core crate may have, even transitively.
 const NOT_IN_THE_CORE: &[&str] = &[
     "tokio",
     "tonic",
+    "kube-client",
     "hyper",
     "h2",
     "axum",
@@ -203,13 +131,14 @@ fn crates_depend_on_each_other_in_one_direction() {
         let (_, _, allowed) =
             rule.unwrap_or_else(|| panic!("crate {name} has no row in the table of this test"));
         for dependency in dependencies {
-            let ours = workspace.contains_key(dependency);
+            let is_ours = workspace.contains_key(dependency);
             assert!(
-                !ours || allowed.contains(&dependency.as_str()),
+                !is_ours || allowed.split(' ').any(|allowed| allowed == dependency),
                 "{name} depends on {dependency}, which its row does not allow"
             );
         }
     }
+
     for (name, ..) in CRATES {
         assert!(
             workspace.contains_key(*name),
@@ -219,9 +148,9 @@ fn crates_depend_on_each_other_in_one_direction() {
 }
 
 #[test]
-fn the_core_is_built_without_runtime_rpc_or_engine() {
-    for (name, part, _) in CRATES {
-        if *part == Edge {
+fn core_has_no_runtime_or_engine() {
+    for (name, layer, _) in CRATES {
+        if *layer == Io {
             continue;
         }
         let tree = cargo(&["tree", "--package", name, "--edges=normal", "--prefix=none"]);
@@ -237,7 +166,7 @@ fn the_core_is_built_without_runtime_rpc_or_engine() {
 
 /// The test above would always pass if it inspected the wrong dependency tree.
 #[test]
-fn the_engine_would_not_pass_as_core() {
+fn engine_would_not_pass_as_core() {
     let tree = cargo(&[
         "tree",
         "--package=engine",
