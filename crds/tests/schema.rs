@@ -13,6 +13,9 @@ use kube::{
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
+/// In a table of expected errors: the object is valid.
+const ACCEPTED: &str = "";
+
 #[test]
 fn crd_files_are_up_to_date() {
     for manifest in manifests::all().unwrap() {
@@ -90,6 +93,7 @@ fn valid_specs_are_accepted() {
 #[test]
 fn invalid_specs_are_refused() {
     let argument = |name: &str| json!({ "name": name, "value": "x" });
+    // The cluster's name, its spec, and a part of the expected error.
     let mut cases = vec![
         ("db", json!({ "replicas": 2 }), "replicas is odd"),
         ("db", json!({ "replicas": 4 }), "replicas is odd"),
@@ -146,6 +150,7 @@ fn invalid_specs_are_refused() {
             "a peer has either an ipBlock, or",
         ),
     ];
+
     for flag in OPERATOR_FLAGS {
         cases.push((
             "db",
@@ -153,13 +158,14 @@ fn invalid_specs_are_refused() {
             "may not name a flag that the operator sets",
         ));
     }
+
     for (name, spec, message) in cases {
-        let said = refusals(&cluster(name, spec.clone()));
-        assert!(said.contains(message), "{name} {spec}: {said}");
+        let refusal = refusals(&cluster(name, spec.clone()));
+        assert!(refusal.contains(message), "{name} {spec}: {refusal}");
     }
 }
 
-/// What people type, and what it would mean: 2 bytes, half a byte, 500 CPUs, a tag behind a tag.
+/// Values that users type and that would mean something else: 2 bytes, half a byte, 500 CPUs, an image with two tags.
 #[test]
 fn misleading_values_are_refused_with_a_correction() {
     let sizes: [fn(&str) -> Value; 4] = [
@@ -169,27 +175,35 @@ fn misleading_values_are_refused_with_a_correction() {
         |size| json!({ "defrag": { "rule": { "quotaUsageAbove": 80, "minReclaim": size } } }),
     ];
     for spec in sizes {
-        for wrong in ["0", "2", "8000", "1023Ki", "-8Gi", "8GB", "8g", "800m", ""] {
-            let said = refusals(&cluster("db", spec(wrong)));
-            assert!(said.contains("Write 8Gi, not 8"), "{}: {said}", spec(wrong));
+        for invalid in ["0", "2", "8000", "1023Ki", "-8Gi", "8GB", "8g", "800m", ""] {
+            let refusal = refusals(&cluster("db", spec(invalid)));
+            assert!(
+                refusal.contains("Write 8Gi, not 8"),
+                "{}: {refusal}",
+                spec(invalid)
+            );
         }
-        for right in ["1Mi", "1048576", "8589934592", "1.5Gi", "8G", "8e9"] {
-            assert_eq!(refusals(&cluster("db", spec(right))), "", "{}", spec(right));
+        for valid in ["1Mi", "1048576", "8589934592", "1.5Gi", "8G", "8e9"] {
+            assert_eq!(refusals(&cluster("db", spec(valid))), "", "{}", spec(valid));
         }
     }
+
     let resources = |part: &str, name: &str, amount: &str| {
         let resources = json!({ part: { name: amount } });
         refusals(&cluster("db", json!({ "pod": { "resources": resources } })))
     };
     for part in ["requests", "limits"] {
-        for (name, amount, words) in [
+        for (name, amount, expected_error) in [
             ("memory", "512", "Write 512Mi"),
             ("memory", "512m", "Write 512Mi"),
             ("ephemeral-storage", "2", "Write 512Mi"),
             ("cpu", "500", "Write 500m"),
         ] {
-            let said = resources(part, name, amount);
-            assert!(said.contains(words) && said.contains(part), "{said}");
+            let refusal = resources(part, name, amount);
+            assert!(
+                refusal.contains(expected_error) && refusal.contains(part),
+                "{refusal}"
+            );
         }
         for (name, amount) in [
             ("memory", "512Mi"),
@@ -202,29 +216,34 @@ fn misleading_values_are_refused_with_a_correction() {
             assert_eq!(resources(part, name, amount), "", "{part} {name} {amount}");
         }
     }
+
     let image = |repository: &str| {
         let spec = json!({ "image": { "repository": repository } });
         refusals(&cluster("db", spec))
     };
     let digest = format!("registry.example/cairn@sha256:{}", "0".repeat(64));
-    for wrong in ["cairn:0.1.0", "registry.example:5000/cairn:0.1.0", &digest] {
-        assert!(image(wrong).contains("spec.version is the tag"), "{wrong}");
+    for invalid in ["cairn:0.1.0", "registry.example:5000/cairn:0.1.0", &digest] {
+        assert!(
+            image(invalid).contains("spec.version is the tag"),
+            "{invalid}"
+        );
     }
-    for right in ["cairn", "registry.example:5000/a/cairn"] {
-        assert_eq!(image(right), "", "{right}");
+    for valid in ["cairn", "registry.example:5000/a/cairn"] {
+        assert_eq!(image(valid), "", "{valid}");
     }
 }
 
 #[test]
-fn fields_that_exclude_or_need_each_other_are_explained() {
+fn conflicting_or_incomplete_fields_are_refused() {
     let secret = json!({ "name": "own" });
-    let three = json!({ "serverSecretRef": secret, "trustedCASecretRef": secret, "operatorClientSecretRef": secret });
-    let mut both_forms = three.clone();
+    let three_secrets = json!({ "serverSecretRef": secret, "trustedCASecretRef": secret, "operatorClientSecretRef": secret });
+    let mut both_forms = three_secrets.clone();
     both_forms["secretRef"] = json!({ "server": "a", "trustedCA": "a", "operatorClient": "a" });
     let flag = json!([{ "name": "auto-compaction-retention", "value": "1h" }]);
     let client = |client: Value| json!({ "services": { "client": client } });
-    for (spec, words) in [
-        (json!({ "tls": { "client": three } }), ""),
+
+    for (spec, expected_error) in [
+        (json!({ "tls": { "client": three_secrets } }), ACCEPTED),
         (
             json!({ "tls": { "client": { "serverSecretRef": secret } } }),
             "set all of",
@@ -233,15 +252,18 @@ fn fields_that_exclude_or_need_each_other_are_explained() {
             json!({ "tls": { "client": both_forms } }),
             "remove secretRef",
         ),
-        (json!({ "update": { "canary": { "soak": "10m" } } }), ""),
+        (
+            json!({ "update": { "canary": { "soak": "10m" } } }),
+            ACCEPTED,
+        ),
         (
             json!({ "update": { "canary": { "soak": "10m", "soakSeconds": 5 } } }),
             "remove soakSeconds",
         ),
-        (json!({ "etcd": { "extraArgs": flag } }), ""),
+        (json!({ "etcd": { "extraArgs": flag } }), ACCEPTED),
         (
             json!({ "etcd": { "autoCompaction": { "revisions": 1000 } } }),
-            "",
+            ACCEPTED,
         ),
         (
             json!({ "etcd": { "autoCompaction": {} } }),
@@ -257,7 +279,7 @@ fn fields_that_exclude_or_need_each_other_are_explained() {
         ),
         (
             client(json!({ "type": "LoadBalancer", "loadBalancerClass": "a" })),
-            "",
+            ACCEPTED,
         ),
         (
             client(json!({ "loadBalancerSourceRanges": ["10.0.0.0/8"] })),
@@ -267,7 +289,10 @@ fn fields_that_exclude_or_need_each_other_are_explained() {
             client(json!({ "externalTrafficPolicy": "Local" })),
             "LoadBalancer or NodePort",
         ),
-        (json!({ "commonLabels": { "example.com/team": "a" } }), ""),
+        (
+            json!({ "commonLabels": { "example.com/team": "a" } }),
+            ACCEPTED,
+        ),
         (
             json!({ "commonLabels": { "my team": "a" } }),
             "a key is a name",
@@ -277,16 +302,12 @@ fn fields_that_exclude_or_need_each_other_are_explained() {
             "a key is a name",
         ),
     ] {
-        let refused = refusals(&cluster("db", spec.clone()));
-        assert!(
-            refused.contains(words) && refused.is_empty() == words.is_empty(),
-            "{spec}: {refused}"
-        );
+        assert_rules(&cluster("db", spec), expected_error);
     }
 }
 
 #[test]
-fn newer_forms_mean_the_same_as_older_ones() {
+fn newer_field_forms_equal_older_ones() {
     let spec = |spec: Value| cluster("db", spec).spec;
     let soak = |canary: Value| {
         spec(json!({ "update": { "canary": canary } }))
@@ -298,7 +319,8 @@ fn newer_forms_mean_the_same_as_older_ones() {
         soak(json!({ "soak": "10m" })),
         soak(json!({ "soakSeconds": 600 }))
     );
-    let kept = |time: &str| {
+
+    let retention_seconds = |time: &str| {
         let storage = spec(json!({ "storage": { "retain": { "onReplace": time } } })).storage;
         storage
             .retain
@@ -306,9 +328,10 @@ fn newer_forms_mean_the_same_as_older_ones() {
             .map(|time| time.as_secs())
     };
     assert_eq!(
-        ["Delete", "0s", "1h", "Retain"].map(kept),
+        ["Delete", "0s", "1h", "Retain"].map(retention_seconds),
         [Some(0), Some(0), Some(3600), None]
     );
+
     let secrets = |client: Value| {
         spec(json!({ "tls": { "client": client } }))
             .tls
@@ -335,11 +358,12 @@ fn the_crd_fits_into_an_annotation() {
 fn mistakes_in_backups_are_refused() {
     let restores = json!({ "bootstrap": { "onExistingBackup": "Restore" } });
     assert!(refusals(&cluster("db", restores)).contains("set backup"));
+
     let proxied = |url: &str| json!({ "s3": { "bucket": "b", "serviceAccountName": "a", "proxy": { "url": url } } });
     let bucket = |name: &str, endpoint: &str| json!({ "s3": { "bucket": name, "endpoint": endpoint, "serviceAccountName": "a" } });
-    for (backup, words) in [
-        (json!({ "volume": { "size": "8Gi" } }), ""),
-        (bucket("b", "https://s3.example.com"), ""),
+    for (backup, expected_error) in [
+        (json!({ "volume": { "size": "8Gi" } }), ACCEPTED),
+        (bucket("b", "https://s3.example.com"), ACCEPTED),
         (json!({}), "either s3 or volume"),
         (json!({ "volume": { "size": "20" } }), "Write 8Gi"),
         (
@@ -353,54 +377,44 @@ fn mistakes_in_backups_are_refused() {
         (json!({ "s3": { "bucket": "b" } }), "credentialsSecretRef"),
         (bucket("s3://b/c", "http://a"), "only the name"),
         (bucket("b", "minio:9000"), "is a URL"),
-        (proxied("http://proxy.example.com:3128"), ""),
+        (proxied("http://proxy.example.com:3128"), ACCEPTED),
         (proxied("proxy.example.com:3128"), "has a scheme"),
     ] {
-        let said = refusals(&cluster("db", json!({ "backup": backup })));
-        assert!(
-            said.contains(words) && said.is_empty() == words.is_empty(),
-            "{backup}: {said}"
-        );
+        assert_rules(&cluster("db", json!({ "backup": backup })), expected_error);
     }
-    for (to, words) in [
-        (json!({}), ""),
-        (json!({ "time": "2026-12-24T19:00:00.5+01:00" }), ""),
+
+    for (to, expected_error) in [
+        (json!({}), ACCEPTED),
+        (json!({ "time": "2026-12-24T19:00:00.5+01:00" }), ACCEPTED),
         (Value::Null, "either to or backup"),
         (json!({ "time": "2026-12-24T18:00:00" }), "a zone"),
         (json!({ "revision": 1, "index": 1 }), "only one"),
     ] {
         let spec = serde_json::from_value(json!({ "cluster": "db", "to": to })).unwrap();
-        let said = validate_cel(&crds::EtcdRestore::new("undo", spec))
-            .err()
-            .map(|errors| errors.to_string())
-            .unwrap_or_default();
-        assert!(
-            said.contains(words) && said.is_empty() == words.is_empty(),
-            "{to}: {said}"
-        );
+        assert_rules(&crds::EtcdRestore::new("undo", spec), expected_error);
     }
 }
 
 /// The API server keeps a null where a field may be one, and would not put the default there.
 #[test]
 fn fields_with_a_default_are_never_null() {
-    fn look(schema: &Value, path: &str, found: &mut Vec<String>) {
+    fn find_nullable_defaults(schema: &Value, path: &str, found: &mut Vec<String>) {
         if schema.get("default").is_some() && schema["nullable"] == true {
             found.push(path.to_owned());
         }
         for (name, field) in schema["properties"].as_object().into_iter().flatten() {
-            look(field, &format!("{path}.{name}"), found);
+            find_nullable_defaults(field, &format!("{path}.{name}"), found);
         }
         for inner in ["items", "additionalProperties"] {
             if schema[inner].is_object() {
-                look(&schema[inner], &format!("{path}[]"), found);
+                find_nullable_defaults(&schema[inner], &format!("{path}[]"), found);
             }
         }
     }
     let crd = serde_json::to_value(EtcdCluster::crd()).unwrap();
     let mut found = Vec::new();
     let schema = &crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
-    look(schema, "", &mut found);
+    find_nullable_defaults(schema, "", &mut found);
     assert_eq!(found, Vec::<String>::new());
 }
 
@@ -428,15 +442,15 @@ fn updates_follow_the_transition_rules() {
         ),
     ] {
         let result = validate_cel_update(&cluster("db", new.clone()), &cluster("db", old.clone()));
-        let said = result.map_or_else(|errors| errors.to_string(), |()| String::new());
+        let refusal = result.map_or_else(|errors| errors.to_string(), |()| String::new());
         match message {
-            Some(message) => assert!(said.contains(message), "{new}: {said}"),
-            None => assert_eq!(said, "", "{new}"),
+            Some(message) => assert!(refusal.contains(message), "{new}: {refusal}"),
+            None => assert_eq!(refusal, "", "{new}"),
         }
     }
 }
 
-/// What is refused here is not refused later, when the operator makes objects of it.
+/// Otherwise the API server would refuse the objects that the operator creates from these fields.
 #[test]
 fn labels_and_cidrs_are_validated() {
     let crd = serde_json::to_value(EtcdCluster::crd()).unwrap();
@@ -459,21 +473,21 @@ fn labels_and_cidrs_are_validated() {
 fn defaults_keep_within_bounds() {
     let crd = serde_json::to_value(EtcdCluster::crd()).unwrap();
     let schema = &crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
-    let mut seen = 0;
-    bounds(schema, None, "", &mut seen);
-    assert!(seen > 5, "only {seen} defaults were looked at");
+    let mut checked = 0;
+    check_defaults(schema, None, "", &mut checked);
+    assert!(checked > 5, "only {checked} defaults were looked at");
 }
 
-/// Checks each default, and each field of the defaults of the objects above.
-fn bounds(schema: &Value, above: Option<&Value>, path: &str, seen: &mut u32) {
-    let defaults = [schema.get("default"), above];
+/// Checks the default of a field, and the value that it inherits from the default of a parent. Then checks its children.
+fn check_defaults(schema: &Value, inherited: Option<&Value>, path: &str, checked: &mut u32) {
+    let defaults = [schema.get("default"), inherited];
     for default in defaults.into_iter().flatten() {
-        *seen += 1;
+        *checked += 1;
         if let Some(number) = default.as_f64() {
-            let least = schema["minimum"].as_f64().unwrap_or(f64::MIN);
-            let most = schema["maximum"].as_f64().unwrap_or(f64::MAX);
+            let minimum = schema["minimum"].as_f64().unwrap_or(f64::MIN);
+            let maximum = schema["maximum"].as_f64().unwrap_or(f64::MAX);
             assert!(
-                (least..=most).contains(&number),
+                (minimum..=maximum).contains(&number),
                 "{path}: the default {number} is out of bounds"
             );
         }
@@ -485,9 +499,11 @@ fn bounds(schema: &Value, above: Option<&Value>, path: &str, seen: &mut u32) {
         }
     }
     for (name, field) in schema["properties"].as_object().into_iter().flatten() {
-        let own = schema.get("default").and_then(|default| default.get(name));
-        let above = own.or_else(|| above.and_then(|above| above.get(name)));
-        bounds(field, above, &format!("{path}.{name}"), seen);
+        let inherited = schema
+            .get("default")
+            .and_then(|default| default.get(name))
+            .or_else(|| inherited.and_then(|inherited| inherited.get(name)));
+        check_defaults(field, inherited, &format!("{path}.{name}"), checked);
     }
 }
 
@@ -516,36 +532,41 @@ fn crd_has_scale_subresource_and_columns() {
     );
 }
 
-/// What the rules of a kind say to an object: nothing, or these words.
-fn assert_rules<K: CustomResourceExt + Serialize>(object: &K, words: &str) {
-    let said = validate_cel(object).map_or_else(|errors| errors.to_string(), |()| String::new());
-    let is_expected = said.contains(words) && said.is_empty() == words.is_empty();
-    assert!(is_expected, "{}: {said}", json!(object));
+/// Asserts that the CEL rules refuse an object with an error that contains this text, or that it is [`ACCEPTED`].
+fn assert_rules<K: CustomResourceExt + Serialize>(object: &K, expected_error: &str) {
+    let refusal = validate_cel(object).map_or_else(|errors| errors.to_string(), |()| String::new());
+    let is_expected =
+        refusal.contains(expected_error) && refusal.is_empty() == expected_error.is_empty();
+    assert!(is_expected, "{}: {refusal}", json!(object));
 }
 
 #[test]
 fn authentication_needs_tls_and_distinct_issuers() {
     let issuer = |name: &str, host: &str| json!({ "name": name, "url": format!("https://{host}"), "audiences": ["a"] });
     let issuers = |issuers: Value| json!({ "auth": { "issuers": issuers } });
-    let with = |more: [(&str, &str); 2]| {
+    let issuer_with = |fields: [(&str, &str); 2]| {
         let mut issuer = issuer("a", "a");
-        for (field, value) in more {
+        for (field, value) in fields {
             issuer[field] = json!(value);
         }
         issuers(json!([issuer]))
     };
     let url = "https://b";
-    for (spec, words) in [
-        (json!({ "auth": { "serviceAccounts": {} } }), ""),
+
+    for (spec, expected_error) in [
+        (json!({ "auth": { "serviceAccounts": {} } }), ACCEPTED),
         (
             json!({ "auth": { "enabled": false }, "tls": { "enabled": false } }),
-            "",
+            ACCEPTED,
         ),
         (
             json!({ "auth": {}, "tls": { "enabled": false } }),
             "needs TLS",
         ),
-        (issuers(json!([issuer("a", "a"), issuer("b", "b")])), ""),
+        (
+            issuers(json!([issuer("a", "a"), issuer("b", "b")])),
+            ACCEPTED,
+        ),
         (
             issuers(json!([issuer("a", "a"), issuer("a", "b")])),
             "same name",
@@ -555,17 +576,20 @@ fn authentication_needs_tls_and_distinct_issuers() {
             "same url",
         ),
         (issuers(json!([issuer("kubernetes", "a")])), "reserved"),
-        (with([("jwksURL", url), ("certificateAuthority", "a")]), ""),
         (
-            with([("jwksURL", url), ("discoveryURL", url)]),
+            issuer_with([("jwksURL", url), ("certificateAuthority", "a")]),
+            ACCEPTED,
+        ),
+        (
+            issuer_with([("jwksURL", url), ("discoveryURL", url)]),
             "only one of",
         ),
         (
-            with([("jwks", "{}"), ("certificateAuthority", "a")]),
+            issuer_with([("jwks", "{}"), ("certificateAuthority", "a")]),
             "nothing is fetched",
         ),
     ] {
-        assert_rules(&cluster("db", spec), words);
+        assert_rules(&cluster("db", spec), expected_error);
     }
 }
 
@@ -575,28 +599,29 @@ fn spec_in<T: DeserializeOwned>(cluster: &str, mut spec: Value) -> T {
 }
 
 #[test]
-fn a_user_has_one_login_and_is_never_root() {
+fn user_needs_one_login_and_no_root() {
     let password = json!({ "secretRef": { "name": "a" } });
     let account = json!({ "name": "a" });
-    let long = "a".repeat(65);
-    for (name, spec, words) in [
+    let long_name = "a".repeat(65);
+
+    for (name, spec, expected_error) in [
         (
             "app",
             json!({ "password": password, "roles": ["root"] }),
-            "",
+            ACCEPTED,
         ),
         (
             "app",
             json!({ "token": { "issuer": "a", "claim": "b" } }),
-            "",
+            ACCEPTED,
         ),
-        ("root", json!({ "serviceAccount": account }), ""),
+        ("root", json!({ "serviceAccount": account }), ACCEPTED),
         (
             "root",
             json!({ "certificate": {}, "username": "admin" }),
-            "",
+            ACCEPTED,
         ),
-        (&long, json!({ "password": password }), ""),
+        (&long_name, json!({ "password": password }), ACCEPTED),
         ("app", json!({}), "exactly one of"),
         (
             "app",
@@ -618,22 +643,23 @@ fn a_user_has_one_login_and_is_never_root() {
             json!({ "certificate": {}, "username": "root" }),
             "belongs to the operator",
         ),
-        (&long, json!({ "certificate": {} }), "at most 64"),
+        (&long_name, json!({ "certificate": {} }), "at most 64"),
     ] {
-        assert_rules(&EtcdUser::new(name, spec_in("db", spec)), words);
+        assert_rules(&EtcdUser::new(name, spec_in("db", spec)), expected_error);
     }
+
     let user = |cluster| EtcdUser::new("app", spec_in(cluster, json!({ "certificate": {} })));
     assert!(validate_cel_update(&user("db"), &user("db")).is_ok());
     assert!(validate_cel_update(&user("other"), &user("db")).is_err());
 }
 
 #[test]
-fn a_permission_names_its_keys_in_one_way() {
+fn permission_needs_exactly_one_key_form() {
     let range = |start: &str, end: &str| json!({ "range": { "start": start, "end": end } });
-    for (name, mut permission, words) in [
-        ("app", json!({ "prefix": "" }), ""),
-        ("app", range("a", "b"), ""),
-        ("app", json!({ "range": { "start": "a" } }), ""),
+    for (name, mut permission, expected_error) in [
+        ("app", json!({ "prefix": "" }), ACCEPTED),
+        ("app", range("a", "b"), ACCEPTED),
+        ("app", json!({ "range": { "start": "a" } }), ACCEPTED),
         ("app", range("a", "a"), "after its start"),
         ("app", json!({}), "exactly one of"),
         (
@@ -645,19 +671,19 @@ fn a_permission_names_its_keys_in_one_way() {
     ] {
         permission["access"] = json!("Read");
         let spec = spec_in("db", json!({ "permissions": [permission] }));
-        assert_rules(&EtcdRole::new(name, spec), words);
+        assert_rules(&EtcdRole::new(name, spec), expected_error);
     }
     let role = |cluster| EtcdRole::new("app", spec_in(cluster, json!({})));
     assert!(validate_cel_update(&role("other"), &role("db")).is_err());
 }
 
 #[test]
-fn limits_and_the_audit_stream_are_complete() {
+fn incomplete_limits_and_audit_are_refused() {
     let client = |rule: Value| json!({ "clientLimits": { "clients": [rule] } });
-    for (spec, words) in [
+    for (spec, expected_error) in [
         (
             client(json!({ "name": "a", "storedBytes": "1Mi", "keyPrefix": "/a" })),
-            "",
+            ACCEPTED,
         ),
         (
             client(json!({ "name": "a", "storedBytes": "1Mi" })),
@@ -668,9 +694,9 @@ fn limits_and_the_audit_stream_are_complete() {
             json!({ "clientLimits": { "prefixes": [{ "prefix": "", "burst": 1 }] } }),
             "burst needs",
         ),
-        (json!({ "audit": {} }), ""),
+        (json!({ "audit": {} }), ACCEPTED),
         (json!({ "audit": { "stdout": false } }), "needs an output"),
     ] {
-        assert_rules(&cluster("db", spec), words);
+        assert_rules(&cluster("db", spec), expected_error);
     }
 }

@@ -8,23 +8,23 @@ use operator::etcd::{CallOutcome, Etcd, Grpc};
 use planner::etcd::{Entry, StatusReport};
 
 /// Timeout for a response, and for a cluster to change its version.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Polls a member's status until `is_so` holds.
-async fn wait_for(etcd: &Grpc, address: &str, is_so: impl Fn(&StatusReport) -> bool) {
-    let began = Instant::now();
+/// Polls a member's status until `predicate` holds.
+async fn wait_for(etcd: &Grpc, address: &str, predicate: impl Fn(&StatusReport) -> bool) {
+    let started_at = Instant::now();
     loop {
-        let answer = etcd.status(address, LIMIT).await.unwrap();
-        if is_so(&answer) {
+        let status = etcd.status(address, TIMEOUT).await.unwrap();
+        if predicate(&status) {
             return;
         }
-        assert!(began.elapsed() < LIMIT, "{answer:?}");
+        assert!(started_at.elapsed() < TIMEOUT, "{status:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 /// The operator's client for a single local server.
-fn reach(server: &Server) -> Grpc {
+fn client_for(server: &Server) -> Grpc {
     let (_, port) = server.url().rsplit_once(':').unwrap();
     Grpc::with_ports(Ports {
         client: port.parse().unwrap(),
@@ -34,17 +34,17 @@ fn reach(server: &Server) -> Grpc {
 
 /// etcd reports only its commit index, not its last log entry.
 #[tokio::test]
-async fn a_cairn_says_where_its_log_ends() {
+async fn only_cairn_reports_last_log_entry() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let server = Server::start(kind, folder.path(), &[]);
-        wait_for(&reach(&server), "127.0.0.1", |answer| {
+        wait_for(&client_for(&server), "127.0.0.1", |status| {
             let committed = Entry {
-                term: answer.raft_term,
-                index: answer.raft_index,
+                term: status.raft_term,
+                index: status.raft_index,
             };
             let expected = (kind == Kind::Cairn).then_some(committed);
-            answer.leader != 0 && answer.last_entry == expected
+            status.leader != 0 && status.last_entry == expected
         })
         .await;
     }
@@ -55,27 +55,33 @@ async fn a_downgrade_is_enabled_and_cancelled() {
     for kind in [Kind::Etcd, Kind::Cairn] {
         let folder = tempfile::tempdir().unwrap();
         let server = Server::start(kind, folder.path(), &[]);
-        let etcd = reach(&server);
-        let all = ["127.0.0.1".to_owned()];
-        let is_at = |release| {
-            move |answer: &StatusReport| {
-                answer.storage == Some(release) && answer.downgrade_target.is_none()
+        let etcd = client_for(&server);
+        let addresses = ["127.0.0.1".to_owned()];
+        let has_storage_version = |version| {
+            move |status: &StatusReport| {
+                status.storage == Some(version) && status.downgrade_target.is_none()
             }
         };
-        wait_for(&etcd, &all[0], is_at((3, 7))).await;
-        assert!(etcd.downgrade(&all, Some("3.5")).await.is_err());
+
+        wait_for(&etcd, &addresses[0], has_storage_version((3, 7))).await;
+        assert!(etcd.downgrade(&addresses, Some("3.5")).await.is_err());
+
         // The call is idempotent, because it is retried after a lost response.
         for _ in 0..2 {
-            let result = etcd.downgrade(&all, Some("3.6")).await;
+            let result = etcd.downgrade(&addresses, Some("3.6")).await;
             assert_eq!(result, Ok(CallOutcome::Done));
         }
-        let goes = |answer: &StatusReport| {
-            answer.storage == Some((3, 6)) && answer.downgrade_target == Some((3, 6))
+        let is_downgrading = |status: &StatusReport| {
+            status.storage == Some((3, 6)) && status.downgrade_target == Some((3, 6))
         };
-        wait_for(&etcd, &all[0], goes).await;
+        wait_for(&etcd, &addresses[0], is_downgrading).await;
+
         for _ in 0..2 {
-            assert_eq!(etcd.downgrade(&all, None).await, Ok(CallOutcome::Done));
+            assert_eq!(
+                etcd.downgrade(&addresses, None).await,
+                Ok(CallOutcome::Done)
+            );
         }
-        wait_for(&etcd, &all[0], is_at((3, 7))).await;
+        wait_for(&etcd, &addresses[0], has_storage_version((3, 7))).await;
     }
 }

@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output};
 
-fn operator(arguments: &[&str]) -> Output {
+fn run_operator(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_cairn-operator"))
         .args(arguments)
         .env_clear()
@@ -12,18 +12,19 @@ fn operator(arguments: &[&str]) -> Output {
 }
 
 #[test]
-fn it_says_its_version() {
-    let output = operator(&["--version"]);
+fn version_flag_prints_version() {
+    let output = run_operator(&["--version"]);
     assert!(output.status.success());
-    let said = String::from_utf8(output.stdout).unwrap();
+    let printed = String::from_utf8(output.stdout).unwrap();
     assert_eq!(
-        said.trim(),
+        printed.trim(),
         concat!("cairn-operator ", env!("CARGO_PKG_VERSION"))
     );
 }
 
 #[test]
 fn invalid_input_is_reported_with_advice() {
+    // The arguments, and a part of the error message.
     let cases: &[(&[&str], &str)] = &[
         (&["--frobnicate"], "unexpected argument '--frobnicate'"),
         (&["run", "--concurrency=0"], "0 is not in 1..=256"),
@@ -63,10 +64,11 @@ fn invalid_input_is_reported_with_advice() {
             "cannot connect",
         ),
     ];
+
     for (arguments, message) in cases {
-        let output = operator(arguments);
+        let output = run_operator(arguments);
         assert!(!output.status.success(), "{arguments:?} succeeded");
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert!(said.contains(message), "{arguments:?}: {said}");
+        let printed = String::from_utf8(output.stderr).unwrap();
+        assert!(printed.contains(message), "{arguments:?}: {printed}");
     }
 }

@@ -36,14 +36,14 @@ fn names() -> Names {
     }
 }
 
-fn issuer(side: Side) -> Issuer {
-    let minted = issue::authority(side, Timestamp::now()).unwrap();
-    Issuer::read(&minted.certificate, &minted.key).unwrap()
+fn new_ca(side: Side) -> Issuer {
+    let issued = issue::authority(side, Timestamp::now()).unwrap();
+    Issuer::read(&issued.certificate, &issued.key).unwrap()
 }
 
 /// The PKI state of a cluster, as far as one member needs it.
 fn pki(client: Authority, peer: Authority) -> Pki {
-    let trust = CaBundles {
+    let bundles = CaBundles {
         client: client.bundle(),
         peer: peer.bundle(),
         ..CaBundles::default()
@@ -51,12 +51,12 @@ fn pki(client: Authority, peer: Authority) -> Pki {
     Pki {
         client: Some(client),
         peer: Some(peer),
-        ca_bundles: Some(trust),
+        ca_bundles: Some(bundles),
         ..Pki::default()
     }
 }
 
-fn of(issuer: &Issuer) -> Authority {
+fn authority_of(issuer: &Issuer) -> Authority {
     Authority {
         current: Some(issuer.clone()),
         ..Authority::default()
@@ -65,7 +65,7 @@ fn of(issuer: &Issuer) -> Authority {
 
 const ADDRESS: &str = "127.0.0.1";
 /// Timeout for a response on a busy machine.
-const LIMIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A member's folder of certificates.
 struct Member {
@@ -80,18 +80,18 @@ impl Member {
             let issuer = pki.authority(side).unwrap().current.clone().unwrap();
             let hosts =
                 subject_alt_names(&names(), 0, side, "cluster.local", &["db.example".into()]);
-            let minted = issue::sign(&issuer, "db-0", &hosts, Use::Member, now, LEAF_LIFE).unwrap();
-            assert!(Certificate::read(&minted.certificate)[0].has_key(&minted.key));
-            let read = Certificate::read(&minted.certificate).remove(0);
-            assert_eq!(read.hosts, hosts);
-            assert_eq!(read.issuer, issuer.certificate.name);
+            let issued = issue::sign(&issuer, "db-0", &hosts, Use::Member, now, LEAF_LIFE).unwrap();
+            assert!(Certificate::read(&issued.certificate)[0].has_key(&issued.key));
+            let parsed = Certificate::read(&issued.certificate).remove(0);
+            assert_eq!(parsed.hosts, hosts);
+            assert_eq!(parsed.issuer, issuer.certificate.name);
             match side {
-                Side::Client => leaves.client = Some(read),
-                Side::Peer => leaves.peer = Some(read),
+                Side::Client => leaves.client = Some(parsed),
+                Side::Peer => leaves.peer = Some(parsed),
             }
             for (file, text) in [
-                (format!("{}.key", side.leaf()), minted.key),
-                (format!("{}.crt", side.leaf()), minted.certificate),
+                (format!("{}.key", side.leaf()), issued.key),
+                (format!("{}.crt", side.leaf()), issued.certificate),
                 (
                     side.bundle_file().to_owned(),
                     pki.ca_bundles.as_ref().unwrap().for_side(side).to_owned(),
@@ -120,29 +120,33 @@ impl Member {
             tokio::spawn(Arc::clone(&tls).reload_on_change());
             tls
         };
-        let all = Side::ALL.map(load);
+        let listeners = Side::ALL.map(load);
+
+        // The client port, the peer port, and the metrics port without TLS.
         let mut ports = Vec::new();
-        for tls in [Some(&all[0]), Some(&all[1]), None] {
+        for tls in [Some(&listeners[0]), Some(&listeners[1]), None] {
             let listener = TcpListener::bind((ADDRESS, 0)).await.unwrap();
             ports.push(listener.local_addr().unwrap().port());
             let acceptor = tls.map(|tls| Acceptor::new(Arc::clone(tls), false));
-            let all = all.clone();
+            let listeners = listeners.clone();
             tokio::spawn(async move {
                 while let Ok((stream, _)) = listener.accept().await {
-                    let (acceptor, all) = (acceptor.clone(), all.clone());
+                    let acceptor = acceptor.clone();
+                    let listeners = listeners.clone();
                     tokio::spawn(async move {
                         match acceptor {
                             Some(acceptor) => {
                                 if let Ok(stream) = acceptor.accept(stream, None).await {
-                                    answer(stream, "{}").await;
+                                    respond(stream, "{}").await;
                                 }
                             }
-                            None => answer(stream, &metrics(&all)).await,
+                            None => respond(stream, &metrics(&listeners)).await,
                         }
                     });
                 }
             });
         }
+
         Ports {
             client: ports[0],
             peer: ports[1],
@@ -152,23 +156,23 @@ impl Member {
 }
 
 /// Formats the TLS metrics as the server does.
-fn metrics(all: &[Arc<Tls>]) -> String {
-    let lines = all.iter().map(|tls| {
-        let standing = tls.status();
+fn metrics(listeners: &[Arc<Tls>]) -> String {
+    let lines = listeners.iter().map(|tls| {
+        let status = tls.status();
         format!(
             "cairn_tls_bundle_info{{listener=\"{}\",sha256=\"{}\"}} 1\n",
-            standing.name,
-            standing.bundle_sha256.as_ref().unwrap()
+            status.name,
+            status.bundle_sha256.as_ref().unwrap()
         )
     });
     format!("other 1\n{}", lines.collect::<String>())
 }
 
-async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin, body: &str) {
-    let mut asked = Vec::new();
-    while !asked.ends_with(b"\r\n\r\n") {
+async fn respond(mut stream: impl AsyncRead + AsyncWrite + Unpin, body: &str) {
+    let mut request = Vec::new();
+    while !request.ends_with(b"\r\n\r\n") {
         match stream.read_u8().await {
-            Ok(byte) => asked.push(byte),
+            Ok(byte) => request.push(byte),
             Err(_) => return,
         }
     }
@@ -185,66 +189,69 @@ fn dialer(ports: Ports, host: String, pki: &Pki) -> Dialer {
 }
 
 /// Waits until a member presents these certificates. It reloads changed files within seconds.
-async fn wait(dialer: &Dialer, wanted: &PresentedCertificates) {
-    let look = async {
-        while dialer.fetch_certificates(ADDRESS, LIMIT).await.as_ref() != Ok(wanted) {
+async fn wait_for_certificates(dialer: &Dialer, expected: &PresentedCertificates) {
+    let poll = async {
+        while dialer.fetch_certificates(ADDRESS, TIMEOUT).await.as_ref() != Ok(expected) {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    let waited = tokio::time::timeout(Duration::from_secs(120), look).await;
-    let shows = dialer.fetch_certificates(ADDRESS, LIMIT).await;
-    waited.unwrap_or_else(|_| panic!("{shows:?}, not {wanted:?}"));
+    let waited = tokio::time::timeout(Duration::from_secs(120), poll).await;
+    let presented = dialer.fetch_certificates(ADDRESS, TIMEOUT).await;
+    waited.unwrap_or_else(|_| panic!("{presented:?}, not {expected:?}"));
 }
 
-fn rotated(side: Side, old: &Issuer) -> (Authority, Authority) {
-    let next = issuer(side);
+fn rotation_stages(side: Side, old: &Issuer) -> (Authority, Authority) {
+    let next = new_ca(side);
     let announced = Authority {
         next: Some(next.clone()),
-        ..of(old)
+        ..authority_of(old)
     };
     let switched = Authority {
         old: vec![old.certificate.clone()],
-        ..of(&next)
+        ..authority_of(&next)
     };
     assert_eq!(announced.bundle(), switched.bundle());
     (announced, switched)
 }
 
 #[tokio::test]
-async fn a_member_takes_what_the_operator_makes_and_shows_it_without_a_restart() {
+async fn member_reloads_issued_certificates_without_restart() {
     let member = Member {
         folder: tempfile::tempdir().unwrap(),
     };
-    let issuers = Side::ALL.map(issuer);
-    let mut first = pki(of(&issuers[0]), of(&issuers[1]));
+    let issuers = Side::ALL.map(new_ca);
+    let mut first = pki(authority_of(&issuers[0]), authority_of(&issuers[1]));
     member.write(&mut first, Timestamp::now());
     let ports = member.serve().await;
-    let own = dialer(ports, names().host(0), &first);
-    wait(&own, &first.expected_certificates(0).unwrap()).await;
+    let first_dialer = dialer(ports, names().host(0), &first);
+    wait_for_certificates(&first_dialer, &first.expected_certificates(0).unwrap()).await;
 
     // With the wrong host name or unrelated CAs, the handshake fails on both ports.
-    let strangers = pki(of(&issuer(Side::Client)), of(&issuer(Side::Peer)));
+    let unrelated = pki(
+        authority_of(&new_ca(Side::Client)),
+        authority_of(&new_ca(Side::Peer)),
+    );
     for other in [
         dialer(ports, names().host(1), &first),
-        dialer(ports, names().host(0), &strangers),
+        dialer(ports, names().host(0), &unrelated),
     ] {
-        let shown = other.fetch_certificates(ADDRESS, LIMIT).await.unwrap();
-        let certificates = [&shown.client.certificate, &shown.peer.certificate];
+        let presented = other.fetch_certificates(ADDRESS, TIMEOUT).await.unwrap();
+        let certificates = [&presented.client.certificate, &presented.peer.certificate];
         assert_eq!(certificates, ["", ""]);
         assert_eq!(
-            shown.client.bundle,
+            presented.client.bundle,
             first.expected_certificates(0).unwrap().client.bundle
         );
     }
 
     // The member rejects new CAs until they are in its bundle. The old ones keep working.
-    let (client, next_client) = rotated(Side::Client, &issuers[0]);
-    let (peer, next_peer) = rotated(Side::Peer, &issuers[1]);
+    let (client, next_client) = rotation_stages(Side::Client, &issuers[0]);
+    let (peer, next_peer) = rotation_stages(Side::Peer, &issuers[1]);
     let mut announced = pki(client, peer);
-    let early = dialer(ports, names().host(0), &announced);
+    let announced_dialer = dialer(ports, names().host(0), &announced);
     assert_eq!(
-        early
-            .fetch_certificates(ADDRESS, LIMIT)
+        announced_dialer
+            .fetch_certificates(ADDRESS, TIMEOUT)
             .await
             .unwrap()
             .peer
@@ -252,76 +259,102 @@ async fn a_member_takes_what_the_operator_makes_and_shows_it_without_a_restart()
         ""
     );
     member.write(&mut announced, Timestamp::now());
-    wait(&early, &announced.expected_certificates(0).unwrap()).await;
+    wait_for_certificates(
+        &announced_dialer,
+        &announced.expected_certificates(0).unwrap(),
+    )
+    .await;
     let mut switched = pki(next_client, next_peer);
     member.write(&mut switched, Timestamp::now());
-    let late = dialer(ports, names().host(0), &switched);
-    wait(&late, &switched.expected_certificates(0).unwrap()).await;
+    let switched_dialer = dialer(ports, names().host(0), &switched);
+    wait_for_certificates(
+        &switched_dialer,
+        &switched.expected_certificates(0).unwrap(),
+    )
+    .await;
     // The earlier client still trusts the member, because its bundle has the new CAs.
-    let shown = early.fetch_certificates(ADDRESS, LIMIT).await.unwrap();
-    assert_eq!(Some(&shown), switched.expected_certificates(0).as_ref());
+    let presented = announced_dialer
+        .fetch_certificates(ADDRESS, TIMEOUT)
+        .await
+        .unwrap();
+    assert_eq!(Some(&presented), switched.expected_certificates(0).as_ref());
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_noticed_and_a_new_one_heals_it() {
+async fn expired_certificate_is_detected_and_replaced() {
     let member = Member {
         folder: tempfile::tempdir().unwrap(),
     };
-    let mut pki = pki(of(&issuer(Side::Client)), of(&issuer(Side::Peer)));
+    let mut pki = pki(
+        authority_of(&new_ca(Side::Client)),
+        authority_of(&new_ca(Side::Peer)),
+    );
     let long_ago = Timestamp::now() - SignedDuration::from_hours(100 * 24);
     member.write(&mut pki, long_ago);
     let ports = member.serve().await;
     let dialer = dialer(ports, names().host(0), &pki);
-    let shown = dialer.fetch_certificates(ADDRESS, LIMIT).await.unwrap();
-    assert_eq!(shown.client.certificate, "");
-    assert!(!shown.client.bundle.is_empty());
+    let presented = dialer.fetch_certificates(ADDRESS, TIMEOUT).await.unwrap();
+    assert_eq!(presented.client.certificate, "");
+    assert!(!presented.client.bundle.is_empty());
     member.write(&mut pki, Timestamp::now());
-    wait(&dialer, &pki.expected_certificates(0).unwrap()).await;
+    wait_for_certificates(&dialer, &pki.expected_certificates(0).unwrap()).await;
 }
 
 #[test]
-fn keys_and_certificates_that_do_not_belong_together_are_no_ca() {
+fn mismatched_key_and_certificate_are_refused() {
     let [one, other] = [(), ()].map(|()| issue::authority(Side::Peer, Timestamp::now()).unwrap());
     assert!(Issuer::read(&one.certificate, &one.key).is_some());
     assert!(Issuer::read(&one.certificate, &other.key).is_none());
     assert!(Issuer::read(&one.certificate, "").is_none());
     assert!(Issuer::read("", &one.key).is_none());
-    let own = Issuer::read(&one.certificate, &one.key).unwrap();
-    assert_eq!(format!("{:?}", own.key), "Key");
-    let strange = BTreeSet::from(["no host\u{e4}".to_owned()]);
-    let refused = issue::sign(
-        &own,
+
+    let issuer = Issuer::read(&one.certificate, &one.key).unwrap();
+    assert_eq!(format!("{:?}", issuer.key), "Key");
+    let invalid_hosts = BTreeSet::from(["no host\u{e4}".to_owned()]);
+    let result = issue::sign(
+        &issuer,
         "db-0",
-        &strange,
+        &invalid_hosts,
         Use::Member,
         Timestamp::now(),
         LEAF_LIFE,
     );
-    assert!(refused.is_err());
+    assert!(result.is_err());
 }
 
 /// RFC 5280 uses 99991231235959Z for "no expiry". That is beyond the range of the operator's timestamps.
 #[test]
-fn a_ca_without_an_end_date_is_one() {
+fn ca_without_expiry_is_usable() {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     params.not_before = rcgen::date_time_ymd(2020, 1, 1);
     params.not_after = rcgen::date_time_ymd(9999, 12, 31);
-    let endless = params.self_signed(&key).unwrap().pem();
-    let read = Certificate::read(&endless);
-    assert_eq!(read.len(), 1, "it counts as none");
+    let ca_without_expiry = params.self_signed(&key).unwrap().pem();
+
+    let parsed = Certificate::read(&ca_without_expiry);
+    assert_eq!(parsed.len(), 1, "the certificate was not parsed");
     let now = Timestamp::now();
-    assert!(read[0].until > now && read[0].renewal_time() > now && !read[0].is_not_yet_valid(now));
-    assert_eq!(read[0].pem().lines().count(), endless.lines().count());
+    assert!(
+        parsed[0].until > now && parsed[0].renewal_time() > now && !parsed[0].is_not_yet_valid(now)
+    );
+    assert_eq!(
+        parsed[0].pem().lines().count(),
+        ca_without_expiry.lines().count()
+    );
+
     // It can sign, and its certificates expire normally.
-    let issuer = Issuer::read(&endless, &key.serialize_pem()).unwrap();
+    let issuer = Issuer::read(&ca_without_expiry, &key.serialize_pem()).unwrap();
     let hosts = BTreeSet::from(["db.example".to_owned()]);
-    let minted = issue::sign(&issuer, "db", &hosts, Use::Member, now, LEAF_LIFE);
-    let leaf = Certificate::read(&minted.unwrap().certificate).remove(0);
+    let issued = issue::sign(&issuer, "db", &hosts, Use::Member, now, LEAF_LIFE);
+    let leaf = Certificate::read(&issued.unwrap().certificate).remove(0);
     assert!(leaf.until < now + LEAF_LIFE + SignedDuration::from_secs(1));
+
     // The status shows it.
-    let shown = k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(read[0].until);
-    let shown = serde_json::to_value(shown).unwrap();
-    assert!(shown.as_str().unwrap().starts_with("9999-12-"), "{shown}");
+    let in_status = k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(parsed[0].until);
+    let in_status = serde_json::to_value(in_status).unwrap();
+    assert!(
+        in_status.as_str().unwrap().starts_with("9999-12-"),
+        "{in_status}"
+    );
 }

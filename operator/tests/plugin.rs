@@ -21,7 +21,8 @@ fn program(name: &str, arguments: &[&str]) -> std::process::Command {
 }
 
 #[test]
-fn the_name_of_the_program_selects_the_plugin() {
+fn program_name_selects_the_plugin() {
+    // The name of the program, its arguments, and a part of its output. ":4" ends a list of completions for kubectl.
     let cases: [(&str, &[&str], &str); 6] = [
         ("/bin/kubectl-cairn", &["--help"], "Usage: kubectl cairn"),
         ("cairn-operator", &["kubectl", "--help"], "move-leader"),
@@ -39,6 +40,7 @@ fn the_name_of_the_program_selects_the_plugin() {
         // A failed lookup offers nothing.
         ("kubectl_complete-cairn", &["status", ""], ":4\n"),
     ];
+
     for (name, arguments, expected) in cases {
         let output = program(name, arguments).output().unwrap();
         let is_expected = String::from_utf8_lossy(&output.stdout).contains(expected);
@@ -93,7 +95,7 @@ async fn patch(State(cluster): State<Cluster>, body: String) -> (StatusCode, Jso
 }
 
 #[tokio::test]
-async fn a_concurrent_change_of_a_list_is_kept() {
+async fn concurrent_annotation_change_is_kept() {
     let member = json!({ "name": "db-1", "podName": "db-1-0", "role": "Voter", "phase": "Ready" });
     let cluster = Arc::new(Mutex::new(json!({
         "apiVersion": "cairn.dev/v1alpha1", "kind": "EtcdCluster",

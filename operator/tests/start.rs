@@ -21,19 +21,19 @@ use planner::names::CRD;
 use serde_json::{Value, json};
 
 /// Timeout for the process on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
 
 /// An API server that has a CRD and a lease.
-struct Server {
+struct FakeApi {
     crd: Value,
     /// The CRD that replaces it when the Lease is acquired.
-    later: Option<Value>,
+    crd_after_lease: Option<Value>,
     lease: Option<Value>,
-    asked: Vec<String>,
+    requests: Vec<String>,
 }
 
-type Shared = Arc<Mutex<Server>>;
+type Shared = Arc<Mutex<FakeApi>>;
 
 fn crd(schema: Option<&str>) -> Value {
     let mut annotations = json!({});
@@ -51,11 +51,16 @@ fn crd(schema: Option<&str>) -> Value {
     })
 }
 
-async fn answer(State(shared): State<Shared>, method: Method, uri: Uri, body: Bytes) -> Response {
+async fn handle_request(
+    State(shared): State<Shared>,
+    method: Method,
+    uri: Uri,
+    body: Bytes,
+) -> Response {
     let mut server = shared.lock().unwrap();
     let path = uri.path();
-    server.asked.push(format!("{method} {path}"));
-    let missing = || {
+    server.requests.push(format!("{method} {path}"));
+    let not_found = || {
         let status = json!({
             "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
             "reason": "NotFound", "message": "not found", "code": 404,
@@ -67,20 +72,20 @@ async fn answer(State(shared): State<Shared>, method: Method, uri: Uri, body: By
         ("GET", path) if path.starts_with(LEASES) => server.lease.clone(),
         ("POST" | "PUT", path) if path.starts_with(LEASES) => {
             server.lease = serde_json::from_slice(&body).ok();
-            if let Some(later) = server.later.take() {
-                server.crd = later;
+            if let Some(crd_after_lease) = server.crd_after_lease.take() {
+                server.crd = crd_after_lease;
             }
             server.lease.clone()
         }
         _ => None,
     };
-    found.map_or_else(missing, |found| found.to_string().into_response())
+    found.map_or_else(not_found, |found| found.to_string().into_response())
 }
 
 /// Kills the process when the test ends or fails.
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -89,28 +94,34 @@ impl Drop for Running {
 
 /// Runs the operator against a fake API server. Returns its success and log when it exits, or `None` if `until` holds
 /// first.
-fn run(server: Server, until: impl Fn(&Server) -> bool) -> (Shared, Option<(bool, String)>) {
-    run_at("127.0.0.1:0", server, until)
+fn run_operator(
+    server: FakeApi,
+    until: impl Fn(&FakeApi) -> bool,
+) -> (Shared, Option<(bool, String)>) {
+    run_operator_with_metrics("127.0.0.1:0", server, until)
 }
 
-/// Like [`run`], with an address for metrics and health checks.
-fn run_at(
+/// Like [`run_operator`], with an address for metrics and health checks.
+fn run_operator_with_metrics(
     metrics: &str,
-    server: Server,
-    until: impl Fn(&Server) -> bool,
+    server: FakeApi,
+    until: impl Fn(&FakeApi) -> bool,
 ) -> (Shared, Option<(bool, String)>) {
     let shared = Arc::new(Mutex::new(server));
-    let (port, ports) = mpsc::channel();
-    let router = Router::new().fallback(answer).with_state(shared.clone());
+    let (address_sender, address_receiver) = mpsc::channel();
+    let router = Router::new()
+        .fallback(handle_request)
+        .with_state(shared.clone());
     thread::spawn(move || {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.block_on(async {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-            port.send(listener.local_addr().unwrap()).unwrap();
+            address_sender.send(listener.local_addr().unwrap()).unwrap();
             axum::serve(listener, router).await.unwrap();
         });
     });
-    let address = ports.recv().unwrap();
+    let address = address_receiver.recv().unwrap();
+
     let folder = tempfile::tempdir().unwrap();
     let config = folder.path().join("kubeconfig");
     let text = json!({
@@ -120,6 +131,7 @@ fn run_at(
         "users": [{ "name": "u", "user": {} }],
     });
     fs::write(&config, text.to_string()).unwrap();
+
     let log = folder.path().join("log");
     let child = Command::new(env!("CARGO_BIN_EXE_cairn-operator"))
         .args(["--metrics-address", metrics, "--identity=it"])
@@ -128,99 +140,104 @@ fn run_at(
         .stdout(Stdio::null())
         .stderr(fs::File::create(&log).unwrap())
         .spawn();
-    let mut running = Running(child.unwrap());
-    let began = Instant::now();
+    let mut running = KillOnDrop(child.unwrap());
+
+    let started_at = Instant::now();
     loop {
         if let Some(status) = running.0.try_wait().unwrap() {
-            let said = fs::read_to_string(&log).unwrap();
-            return (shared, Some((status.success(), said)));
+            let logged = fs::read_to_string(&log).unwrap();
+            return (shared, Some((status.success(), logged)));
         }
         if until(&shared.lock().unwrap()) {
             return (shared, None);
         }
-        let asked = shared.lock().unwrap().asked.join("\n");
-        assert!(began.elapsed() < LIMIT, "still waiting:\n{asked}");
+        let requests = shared.lock().unwrap().requests.join("\n");
+        assert!(started_at.elapsed() < TIMEOUT, "still waiting:\n{requests}");
         thread::sleep(Duration::from_millis(20));
     }
 }
 
-fn server(crd: Value) -> Server {
-    Server {
+fn api_with_crd(crd: Value) -> FakeApi {
+    FakeApi {
         crd,
-        later: None,
+        crd_after_lease: None,
         lease: None,
-        asked: Vec::new(),
+        requests: Vec::new(),
     }
 }
 
 /// Whether the operator has listed EtcdClusters.
-fn works(server: &Server) -> bool {
-    let clusters = |asked: &String| asked.ends_with("/apis/cairn.dev/v1alpha1/etcdclusters");
-    server.asked.iter().any(clusters)
+fn has_listed_clusters(server: &FakeApi) -> bool {
+    let is_list = |request: &String| request.ends_with("/apis/cairn.dev/v1alpha1/etcdclusters");
+    server.requests.iter().any(is_list)
 }
 
 #[test]
-fn under_an_older_crd_it_says_so_and_asks_for_nothing_else() {
+fn older_crd_stops_operator_before_other_requests() {
     let older = SCHEMA - 1;
-    let written = older.to_string();
+    let older_text = older.to_string();
     for (schema, found) in [
         (None, 0),
         (Some("none"), 0),
-        (Some(written.as_str()), older),
+        (Some(older_text.as_str()), older),
     ] {
-        let (shared, ended) = run(server(crd(schema)), works);
-        let (success, said) = ended.unwrap_or_else(|| panic!("it works under {schema:?}"));
+        let (shared, exit) = run_operator(api_with_crd(crd(schema)), has_listed_clusters);
+        let (success, logged) = exit.unwrap_or_else(|| panic!("it works under {schema:?}"));
         assert!(!success);
-        for words in [
+        for expected in [
             format!("has schema {found} and this operator needs {SCHEMA}"),
             "Upgrade the CRD first".to_owned(),
         ] {
-            assert!(said.contains(&words), "no {words:?} in: {said}");
+            assert!(logged.contains(&expected), "no {expected:?} in: {logged}");
         }
-        let asked = shared.lock().unwrap().asked.clone();
-        let only = format!("GET /apis/apiextensions.k8s.io/v1/customresourcedefinitions/{CRD}");
-        assert_eq!(asked, [only], "{schema:?}");
+        let requests = shared.lock().unwrap().requests.clone();
+        let crd_request =
+            format!("GET /apis/apiextensions.k8s.io/v1/customresourcedefinitions/{CRD}");
+        assert_eq!(requests, [crd_request], "{schema:?}");
     }
 }
 
 /// The check above would also pass if the operator ended for another reason.
 #[test]
-fn under_its_own_crd_or_a_newer_one_it_works() {
+fn current_or_newer_crd_starts_operator() {
     for schema in [SCHEMA, SCHEMA + 1] {
-        let (shared, ended) = run(server(crd(Some(&schema.to_string()))), works);
-        assert_eq!(ended, None, "{schema}");
+        let (shared, exit) = run_operator(
+            api_with_crd(crd(Some(&schema.to_string()))),
+            has_listed_clusters,
+        );
+        assert_eq!(exit, None, "{schema}");
         let lease = shared.lock().unwrap().lease.clone().unwrap();
         assert_eq!(lease["spec"]["holderIdentity"], "it");
     }
 }
 
 #[test]
-fn a_crd_that_became_older_while_the_lease_was_waited_for_is_refused() {
-    let mut changing = server(crd(Some(&SCHEMA.to_string())));
-    changing.later = Some(crd(None));
-    let (shared, ended) = run(changing, works);
-    let (success, said) = ended.expect("it works under an older CRD");
+fn crd_downgrade_during_lease_wait_is_refused() {
+    let mut changing = api_with_crd(crd(Some(&SCHEMA.to_string())));
+    changing.crd_after_lease = Some(crd(None));
+    let (shared, exit) = run_operator(changing, has_listed_clusters);
+    let (success, logged) = exit.expect("it works under an older CRD");
     assert!(!success);
-    assert!(said.contains("Upgrade the CRD first"), "{said}");
+    assert!(logged.contains("Upgrade the CRD first"), "{logged}");
     // The Lease is released, so another operator need not wait for it to expire.
     let lease = shared.lock().unwrap().lease.clone().unwrap();
     assert_eq!(lease["spec"]["holderIdentity"], "", "{lease}");
-    assert!(!works(&shared.lock().unwrap()));
+    assert!(!has_listed_clusters(&shared.lock().unwrap()));
 }
 
 /// The kubelet probes over IPv6 if that is the pod's primary address family.
 #[test]
-fn all_addresses_are_those_of_ipv6_too() {
-    let Ok(free) = TcpListener::bind("[::1]:0") else {
+fn wildcard_metrics_address_listens_on_ipv6() {
+    let Ok(probe) = TcpListener::bind("[::1]:0") else {
         println!("this machine has no IPv6");
         return;
     };
-    let port = free.local_addr().unwrap().port();
-    drop(free);
-    let answers = |host: &str| TcpStream::connect((host, port)).is_ok();
-    let current = server(crd(Some(&SCHEMA.to_string())));
-    let (_, ended) = run_at(&format!("0.0.0.0:{port}"), current, |_| {
-        answers("::1") && answers("127.0.0.1")
+    let port = probe.local_addr().unwrap().port();
+    drop(probe);
+    let is_listening = |host: &str| TcpStream::connect((host, port)).is_ok();
+    let current = api_with_crd(crd(Some(&SCHEMA.to_string())));
+    let (_, exit) = run_operator_with_metrics(&format!("0.0.0.0:{port}"), current, |_| {
+        is_listening("::1") && is_listening("127.0.0.1")
     });
-    assert_eq!(ended, None);
+    assert_eq!(exit, None);
 }

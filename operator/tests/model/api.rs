@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tower::{BoxError, Service};
 
-use crate::model::world::{Fate, NAMESPACE, World};
+use crate::model::world::{FaultKind, NAMESPACE, World};
 
 /// Plural, namespace (empty when there is none), name.
 pub type Key = (String, String, String);
@@ -26,8 +26,11 @@ pub type Key = (String, String, String);
 /// Events are only written, never read.
 const EVENTS: &str = "events";
 
+/// Separates the fields in the path of a leaf. No field name contains it.
+const PATH_SEPARATOR: char = '\u{1}';
+
 /// Lists whose entries server-side apply identifies by these fields. It keeps the entries of other managers.
-const KEYED: [(&str, &[&str]); 2] = [
+const KEYED_LISTS: [(&str, &[&str]); 2] = [
     ("/metadata/ownerReferences", &["uid"]),
     ("/spec/ports", &["port", "protocol"]),
 ];
@@ -62,9 +65,10 @@ impl Hash for Store {
             for (name, field) in object.as_object().into_iter().flatten() {
                 match field {
                     Value::Object(parts) if name == "metadata" => {
-                        let parts = parts.iter();
-                        let parts = parts.filter(|(name, _)| *name != "resourceVersion");
-                        parts.for_each(|part| part.hash(state));
+                        parts
+                            .iter()
+                            .filter(|(name, _)| *name != "resourceVersion")
+                            .for_each(|part| part.hash(state));
                     }
                     _ => (name, field).hash(state),
                 }
@@ -86,7 +90,7 @@ pub fn failure(code: u16, reason: &str, message: &str) -> ApiResponse {
 }
 
 /// The API version and the kind of a resource.
-pub fn kind(plural: &str) -> (&'static str, &'static str) {
+pub fn api_version_and_kind(plural: &str) -> (&'static str, &'static str) {
     match plural {
         "etcdclusters" => ("cairn.dev/v1alpha1", "EtcdCluster"),
         "etcdbackups" => ("cairn.dev/v1alpha1", "EtcdBackup"),
@@ -118,7 +122,7 @@ impl Store {
     }
 
     /// A value that changes when an object is written or removed.
-    pub fn seen(&self) -> (u64, usize) {
+    pub fn revision(&self) -> (u64, usize) {
         (self.version, self.objects.len())
     }
 
@@ -132,10 +136,25 @@ impl Store {
             .get(&(plural.to_owned(), namespace.to_owned(), name.to_owned()))
     }
 
+    pub fn pod(&self, name: &str) -> Option<&Arc<Value>> {
+        self.get("pods", NAMESPACE, name)
+    }
+
+    pub fn pvc(&self, name: &str) -> Option<&Arc<Value>> {
+        self.get("persistentvolumeclaims", NAMESPACE, name)
+    }
+
+    /// Removes an object at once, without finalizers or a grace period.
+    pub fn remove(&mut self, plural: &str, name: &str) {
+        self.objects
+            .remove(&[plural, NAMESPACE, name].map(str::to_owned).into());
+    }
+
     fn of_kind(&self, plural: &str) -> impl Iterator<Item = (&Key, &Arc<Value>)> {
         let first = (plural.to_owned(), String::new(), String::new());
-        let all = self.objects.range(first..);
-        all.take_while(move |((of, ..), _)| of == plural)
+        self.objects
+            .range(first..)
+            .take_while(move |((key_plural, ..), _)| key_plural == plural)
     }
 
     /// All objects of a kind.
@@ -157,10 +176,11 @@ impl Store {
                 &format!("{plural} \"{name}\" already exists"),
             );
         }
-        if let Some(refused) = self.admit(plural, &mut object) {
-            return refused;
+        if let Some(refusal) = self.admit(plural, &mut object) {
+            return refusal;
         }
-        let (api, kind) = kind(plural);
+
+        let (api, kind) = api_version_and_kind(plural);
         object["apiVersion"] = json!(api);
         object["kind"] = json!(kind);
         let metadata = &mut object["metadata"];
@@ -171,6 +191,7 @@ impl Store {
         metadata["generation"] = json!(1);
         metadata["creationTimestamp"] = json!(self.now);
         metadata["resourceVersion"] = json!(self.next_version());
+
         if plural == "persistentvolumeclaims" && object["spec"]["storageClassName"].is_null() {
             object["spec"]["storageClassName"] = json!("standard");
         }
@@ -184,38 +205,45 @@ impl Store {
                 object["status"] = json!({ "phase": "Pending" });
             }
         }
+
         self.objects.insert(key, Arc::new(object.clone()));
         (201, object)
     }
 
     /// Runs admission and validation before a write. Returns the error response if the object is invalid.
     fn admit(&self, plural: &str, object: &mut Value) -> Option<ApiResponse> {
-        if let Some(change) = self.admission {
-            change(plural, object);
+        if let Some(mutate) = self.admission {
+            mutate(plural, object);
         }
         // The server drops empty lists only from built-in kinds.
         if !matches!(plural, "etcdclusters" | "customresourcedefinitions") {
             leave_out_empty_lists(object);
         }
+
         let spec = &object["spec"];
-        let both = spec["minAvailable"].is_number() && spec["maxUnavailable"].is_number();
-        let ports = spec["ports"].as_array().into_iter().flatten();
-        let names: Vec<&str> = ports.filter_map(|port| port["name"].as_str()).collect();
-        let doubled = names.iter().collect::<BTreeSet<_>>().len() < names.len();
-        let wrong = if both {
+        let has_both_limits =
+            spec["minAvailable"].is_number() && spec["maxUnavailable"].is_number();
+        let names: Vec<&str> = spec["ports"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|port| port["name"].as_str())
+            .collect();
+        let has_duplicate_port = names.iter().collect::<BTreeSet<_>>().len() < names.len();
+        let message = if has_both_limits {
             "minAvailable and maxUnavailable cannot be both set"
-        } else if doubled {
+        } else if has_duplicate_port {
             "spec.ports: Duplicate value"
         } else {
             return None;
         };
-        Some(failure(422, "Invalid", wrong))
+        Some(failure(422, "Invalid", message))
     }
 
     /// Admits and stores an object that a request changed.
     fn write(&mut self, key: &Key, mut object: Value) -> ApiResponse {
         match self.admit(&key.0, &mut object) {
-            Some(refused) => refused,
+            Some(refusal) => refusal,
             None => {
                 self.put(key, object);
                 (200, self.objects[key].as_ref().clone())
@@ -264,27 +292,26 @@ impl Store {
         }
     }
 
-    fn update(&mut self, key: &Key, body: Value, status: bool) -> ApiResponse {
+    fn update(&mut self, key: &Key, body: Value, is_status_update: bool) -> ApiResponse {
         let Some(object) = self.objects.get(key) else {
             return failure(404, "NotFound", "not found");
         };
-        if let Some(refused) = precondition(object, &body["metadata"]) {
-            return refused;
+        if let Some(refusal) = check_preconditions(object, &body["metadata"]) {
+            return refusal;
         }
         let mut object = object.as_ref().clone();
-        if status {
+        if is_status_update {
             object["status"] = body["status"].clone();
         } else {
-            let kept = (object["metadata"].clone(), object["status"].clone());
-            object = body;
+            let old = std::mem::replace(&mut object, body);
             for field in ["uid", "generation", "creationTimestamp", "resourceVersion"] {
-                object["metadata"][field] = kept.0[field].clone();
+                object["metadata"][field] = old["metadata"][field].clone();
             }
             object["metadata"]["namespace"] = json!(key.1);
-            if !kept.1.is_null() {
-                object["status"] = kept.1;
+            if !old["status"].is_null() {
+                object["status"] = old["status"].clone();
             }
-            let (api, kind) = kind(&key.0);
+            let (api, kind) = api_version_and_kind(&key.0);
             object["apiVersion"] = json!(api);
             object["kind"] = json!(kind);
         }
@@ -295,8 +322,8 @@ impl Store {
         let Some(object) = self.objects.get(key) else {
             return failure(404, "NotFound", "not found");
         };
-        if let Some(refused) = precondition(object, &patch["metadata"]) {
-            return refused;
+        if let Some(refusal) = check_preconditions(object, &patch["metadata"]) {
+            return refusal;
         }
         let mut object = object.as_ref().clone();
         let metadata = patch.get_mut("metadata");
@@ -304,50 +331,58 @@ impl Store {
             metadata.remove("uid");
             metadata.remove("resourceVersion");
         }
-        merged(&mut object, &patch);
+        merge_patch(&mut object, &patch);
         self.write(key, object)
     }
 
     /// Server-side apply. Removes the fields that the manager applied before and omits now.
-    fn apply(&mut self, key: &Key, mut wanted: Value, manager: &str, force: bool) -> ApiResponse {
+    fn apply(&mut self, key: &Key, mut desired: Value, manager: &str, force: bool) -> ApiResponse {
         let Some(object) = self.objects.get(key) else {
-            return self.create(&key.0, &key.1, wanted);
+            return self.create(&key.0, &key.1, desired);
         };
-        if let Some(refused) = precondition(object, &wanted["metadata"]) {
-            return refused;
+        if let Some(refusal) = check_preconditions(object, &desired["metadata"]) {
+            return refusal;
         }
+
         let mut object = object.as_ref().clone();
-        if let Some(metadata) = wanted["metadata"].as_object_mut() {
+        if let Some(metadata) = desired["metadata"].as_object_mut() {
             metadata.remove("uid");
             metadata.remove("resourceVersion");
         }
-        by_key(&mut object);
-        by_key(&mut wanted);
+        index_keyed_lists(&mut object);
+        index_keyed_lists(&mut desired);
+
+        // Fields of another manager conflict, unless the request forces them.
         let mut paths = BTreeSet::new();
-        leaves(&wanted, "", &mut paths);
-        let others = self
+        collect_leaf_paths(&desired, "", &mut paths);
+        let paths_of_others: BTreeSet<String> = self
             .applied
             .iter()
-            .filter(|((of, owner), _)| of == key && owner != manager);
-        let others: BTreeSet<String> = others.flat_map(|(_, paths)| paths.clone()).collect();
-        if !force && paths.intersection(&others).next().is_some() {
+            .filter(|((object_key, owner), _)| object_key == key && owner != manager)
+            .flat_map(|(_, paths)| paths.clone())
+            .collect();
+        if !force && paths.intersection(&paths_of_others).next().is_some() {
             return failure(409, "Conflict", "another manager applied this field");
         }
-        let before = self
+
+        // Remove the fields that this manager no longer applies.
+        let previous_paths = self
             .applied
             .insert((key.clone(), manager.to_owned()), paths.clone());
-        for gone in before.unwrap_or_default().difference(&paths) {
-            if !others.contains(gone)
-                && let Some((parent, field)) = gone.rsplit_once('\u{1}')
+        for omitted in previous_paths.unwrap_or_default().difference(&paths) {
+            if !paths_of_others.contains(omitted)
+                && let Some((parent, field)) = omitted.rsplit_once(PATH_SEPARATOR)
             {
-                let pointer = parent.split('\u{1}').collect::<Vec<_>>().join("/");
+                let pointer = parent.replace(PATH_SEPARATOR, "/");
                 if let Some(parent) = object.pointer_mut(&pointer).and_then(Value::as_object_mut) {
                     parent.remove(&field.replace("~1", "/").replace("~0", "~"));
                 }
             }
         }
-        merged(&mut object, &wanted);
-        for (list, _) in KEYED {
+
+        // Merge, and turn the keyed lists back into arrays.
+        merge_patch(&mut object, &desired);
+        for (list, _) in KEYED_LISTS {
             if let Some(list) = object.pointer_mut(list) {
                 let entries = list.as_object().into_iter().flatten();
                 *list = entries.map(|(_, entry)| entry.clone()).collect();
@@ -360,8 +395,8 @@ impl Store {
         let Some(object) = self.objects.get(key) else {
             return failure(404, "NotFound", "not found");
         };
-        if let Some(refused) = precondition(object, &options["preconditions"]) {
-            return refused;
+        if let Some(refusal) = check_preconditions(object, &options["preconditions"]) {
+            return refusal;
         }
         // A PVC is removed once no pod uses it, and a pod after its grace period.
         if matches!(key.0.as_str(), "persistentvolumeclaims" | "pods") {
@@ -380,7 +415,7 @@ impl Store {
     }
 
     /// Deletes a pod gracefully.
-    pub fn end(&mut self, pod: &str, options: &Value) -> ApiResponse {
+    pub fn delete_pod(&mut self, pod: &str, options: &Value) -> ApiResponse {
         let key = ("pods".to_owned(), NAMESPACE.to_owned(), pod.to_owned());
         self.delete(&key, options)
     }
@@ -407,18 +442,20 @@ impl Store {
     }
 
     fn list(&self, plural: &str, namespace: &str, selector: &str, body: &mut Vec<u8>) {
-        let wanted: Vec<(&str, &str)> = selector
+        let required_labels: Vec<(&str, &str)> = selector
             .split(',')
             .filter_map(|term| term.split_once('='))
             .collect();
-        let items = self.of_kind(plural).filter(|((_, within, _), object)| {
-            let labels = &object["metadata"]["labels"];
-            (namespace.is_empty() || within == namespace)
-                && wanted
-                    .iter()
-                    .all(|(key, value)| labels[*key].as_str() == Some(value))
-        });
-        let ((api, kind), version) = (kind(plural), self.version);
+        let items = self
+            .of_kind(plural)
+            .filter(|((_, its_namespace, _), object)| {
+                let labels = &object["metadata"]["labels"];
+                (namespace.is_empty() || its_namespace == namespace)
+                    && required_labels
+                        .iter()
+                        .all(|(key, value)| labels[*key].as_str() == Some(value))
+            });
+        let ((api, kind), version) = (api_version_and_kind(plural), self.version);
         let head = format!(
             r#"{{"apiVersion":"{api}","kind":"{kind}List","metadata":{{"resourceVersion":"{version}"}},"items":["#
         );
@@ -451,9 +488,9 @@ fn append_json(key: &Key, object: &Arc<Value>, body: &mut Vec<u8>) {
 }
 
 /// Returns a conflict if a write names a different UID or resource version.
-fn precondition(object: &Value, meant: &Value) -> Option<ApiResponse> {
+fn check_preconditions(object: &Value, preconditions: &Value) -> Option<ApiResponse> {
     for field in ["uid", "resourceVersion"] {
-        if meant[field].is_string() && meant[field] != object["metadata"][field] {
+        if preconditions[field].is_string() && preconditions[field] != object["metadata"][field] {
             return Some(failure(409, "Conflict", &format!("the {field} is another")));
         }
     }
@@ -471,23 +508,28 @@ fn leave_out_empty_lists(value: &mut Value) {
     }
 }
 
-/// Turns each of the [`KEYED`] lists into an object whose field names are the keys of the entries.
-fn by_key(object: &mut Value) {
-    for (list, fields) in KEYED {
+/// Turns each of the [`KEYED_LISTS`] lists into an object whose field names are the keys of the entries.
+fn index_keyed_lists(object: &mut Value) {
+    for (list, fields) in KEYED_LISTS {
         let list = object.pointer_mut(list);
         let Some(list) = list.filter(|list| list.is_array()) else {
             continue;
         };
-        let entries = list.as_array().cloned().unwrap_or_default().into_iter();
-        let named = entries.map(|entry| {
-            let key = fields.iter().map(|field| entry[*field].to_string());
-            (key.collect::<Vec<_>>().join("/"), entry)
-        });
+        let named = list
+            .as_array()
+            .cloned()
+            .unwrap_or_default()
+            .into_iter()
+            .map(|entry| {
+                let key = fields.iter().map(|field| entry[*field].to_string());
+                (key.collect::<Vec<_>>().join("/"), entry)
+            });
         *list = named.collect();
     }
 }
 
-fn merged(to: &mut Value, patch: &Value) {
+/// Applies a JSON merge patch (RFC 7386).
+fn merge_patch(to: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
         *to = patch.clone();
         return;
@@ -500,17 +542,17 @@ fn merged(to: &mut Value, patch: &Value) {
             Value::Null => {
                 to.as_object_mut().unwrap().remove(key);
             }
-            value => merged(&mut to[key], value),
+            value => merge_patch(&mut to[key], value),
         }
     }
 }
 
-fn leaves(value: &Value, path: &str, to: &mut BTreeSet<String>) {
+fn collect_leaf_paths(value: &Value, path: &str, to: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) if !fields.is_empty() => {
             for (key, field) in fields {
                 let key = key.replace('~', "~0").replace('/', "~1");
-                leaves(field, &format!("{path}\u{1}{key}"), to);
+                collect_leaf_paths(field, &format!("{path}{PATH_SEPARATOR}{key}"), to);
             }
         }
         _ => {
@@ -520,10 +562,10 @@ fn leaves(value: &Value, path: &str, to: &mut BTreeSet<String>) {
 }
 
 /// Group, resource, verb.
-pub type Right = (String, String, String);
+pub type Permission = (String, String, String);
 
 /// The RBAC permission that a request needs.
-pub fn required_right(method: &http::Method, path: &str) -> Right {
+pub fn required_permission(method: &http::Method, path: &str) -> Permission {
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
     let (group, rest) = match parts[0] {
         "api" => ("", &parts[2..]),
@@ -542,7 +584,7 @@ pub fn required_right(method: &http::Method, path: &str) -> Right {
         _ => "delete",
     };
     let resource = match rest {
-        [resource, _, below] => format!("{resource}/{below}"),
+        [resource, _, subresource] => format!("{resource}/{subresource}"),
         [resource, ..] => (*resource).to_owned(),
         [] => panic!("{path}"),
     };
@@ -551,9 +593,9 @@ pub fn required_right(method: &http::Method, path: &str) -> Right {
 
 /// The API server as the operator's client sees it.
 #[derive(Clone)]
-pub struct Api(pub Arc<Mutex<World>>);
+pub struct ModelApi(pub Arc<Mutex<World>>);
 
-impl Service<Request<Body>> for Api {
+impl Service<Request<Body>> for ModelApi {
     type Response = Response<Body>;
     type Error = BoxError;
     type Future = BoxFuture<'static, Result<Response<Body>, BoxError>>;
@@ -577,22 +619,26 @@ impl Service<Request<Body>> for Api {
             if let Some(document) = issuer_document(&path) {
                 return Ok(Response::new(Body::from(document.to_string().into_bytes())));
             }
-            let mutates = head.method != Method::GET;
-            let what = format!("{} {path}", head.method);
-            let fate = {
+
+            let is_write = head.method != Method::GET;
+            let description = format!("{} {path}", head.method);
+            let fault_kind = {
                 let mut world = world.lock();
-                world.used.insert(required_right(&head.method, &path));
-                world.register_call(mutates, &what)
+                world
+                    .used_permissions
+                    .insert(required_permission(&head.method, &path));
+                world.register_call(is_write, &description)
             };
+
             let serve = || {
                 let query = head.uri.query().unwrap_or_default();
-                if !mutates {
+                if !is_write {
                     return world.lock().store.read(&path, query);
                 }
-                let media = head
+                let content_type = head
                     .headers
                     .get("content-type")
-                    .and_then(|media| media.to_str().ok());
+                    .and_then(|content_type| content_type.to_str().ok());
                 let mut world = world.lock();
                 world.check_deletion(&head.method, &path);
                 if world.is_refused(&head.method, &path, &body) {
@@ -602,26 +648,27 @@ impl Service<Request<Body>> for Api {
                         "exceeded quota, or no such label",
                     ));
                 }
-                let evicted = path.strip_suffix("/eviction");
-                let answer = match evicted.and_then(|path| path.rsplit('/').next()) {
-                    Some(pod) => world.restart(pod, &body),
-                    None => write(
+                let eviction_path = path.strip_suffix("/eviction");
+                let response = match eviction_path.and_then(|path| path.rsplit('/').next()) {
+                    Some(pod) => world.evict_for_operator(pod, &body),
+                    None => route_write(
                         &mut world.store,
                         &head.method,
                         &path,
                         query,
-                        media.unwrap_or_default(),
+                        content_type.unwrap_or_default(),
                         body,
                     ),
                 };
-                if answer.0 < 300 {
-                    world.changed(&what, &answer.1);
+                if response.0 < 300 {
+                    world.log_write(&description, &response.1);
                 }
-                encode(&answer)
+                encode(&response)
             };
-            let (code, body) = match fate {
-                Fate::Normal => serve(),
-                Fate::Refuse(code) => {
+
+            let (code, body) = match fault_kind {
+                FaultKind::None => serve(),
+                FaultKind::Refuse(code) => {
                     let reason = match code {
                         409 => "Conflict",
                         429 => "TooManyRequests",
@@ -629,21 +676,22 @@ impl Service<Request<Body>> for Api {
                     };
                     encode(&failure(code, reason, "injected"))
                 }
-                Fate::Hang => return futures::future::pending().await,
-                Fate::LoseAnswer => {
+                FaultKind::Hang => return futures::future::pending().await,
+                FaultKind::LoseResponse => {
                     serve();
                     return Err("the connection broke".into());
                 }
-                Fate::KillBefore => {
-                    world.lock().kill();
+                FaultKind::KillOperatorBefore => {
+                    world.lock().kill_operator();
                     return futures::future::pending().await;
                 }
-                Fate::KillAfter => {
+                FaultKind::KillOperatorAfter => {
                     serve();
-                    world.lock().kill();
+                    world.lock().kill_operator();
                     return futures::future::pending().await;
                 }
             };
+
             let response = Response::builder()
                 .status(code)
                 .header("content-type", "application/json");
@@ -656,9 +704,9 @@ impl Service<Request<Body>> for Api {
 impl World {
     /// Whether the scenario's rule refuses a change, as an admission policy does.
     pub fn is_refused(&self, method: &Method, path: &str, body: &Value) -> bool {
-        let resource = required_right(method, path).1;
-        let refuses = self.refuses.filter(|_| method != Method::GET);
-        refuses.is_some_and(|refuses| refuses(&resource, body))
+        let resource = required_permission(method, path).1;
+        let rule = self.refuses_request.filter(|_| method != Method::GET);
+        rule.is_some_and(|rule| rule(&resource, body))
     }
 }
 
@@ -678,8 +726,8 @@ fn encode((code, body): &ApiResponse) -> (u16, Vec<u8>) {
 /// Splits a path into its namespace and the rest: plural, name, subresource.
 fn split_path(path: &str) -> (&str, Vec<&str>) {
     let mut parts = path.split('/').filter(|part| !part.is_empty());
-    let version = if parts.next() == Some("api") { 1 } else { 2 };
-    let rest: Vec<&str> = parts.skip(version).collect();
+    let group_version_parts = if parts.next() == Some("api") { 1 } else { 2 };
+    let rest: Vec<&str> = parts.skip(group_version_parts).collect();
     match rest[..] {
         ["namespaces", namespace, ref rest @ ..] => (namespace, rest.to_vec()),
         _ => ("", rest),
@@ -688,19 +736,25 @@ fn split_path(path: &str) -> (&str, Vec<&str>) {
 
 /// A parameter of a query.
 fn query_parameter(query: &str, name: &str) -> String {
-    let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-    let value = pairs.into_iter().find(|(key, _)| *key == name);
-    let value = value.map(|(_, value)| value).unwrap_or_default();
-    let value = value.replace("%3D", "=").replace("%2F", "/");
+    let value = query
+        .split('&')
+        .filter_map(|pair| pair.split_once('='))
+        .into_iter()
+        .find(|(key, _)| *key == name);
+    let value = value
+        .map(|(_, value)| value)
+        .unwrap_or_default()
+        .replace("%3D", "=")
+        .replace("%2F", "/");
     value.replace("%2C", ",")
 }
 
-fn write(
+fn route_write(
     store: &mut Store,
     method: &Method,
     path: &str,
     query: &str,
-    media: &str,
+    content_type: &str,
     body: Value,
 ) -> ApiResponse {
     let (namespace, rest) = split_path(path);
@@ -709,18 +763,20 @@ fn write(
         (&Method::POST, [plural]) => store.create(plural, namespace, body),
         (&Method::PUT, [_, name]) => store.update(&key(name), body, false),
         (&Method::PUT, [_, name, "status"]) => store.update(&key(name), body, true),
-        (&Method::PATCH, [_, name]) if media.contains("apply-patch") => store.apply(
+        (&Method::PATCH, [_, name]) if content_type.contains("apply-patch") => store.apply(
             &key(name),
             body,
             &query_parameter(query, "fieldManager"),
             query_parameter(query, "force") == "true",
         ),
-        (&Method::PATCH, [_, name]) if media.contains("merge-patch") => {
+        (&Method::PATCH, [_, name]) if content_type.contains("merge-patch") => {
             store.merge(&key(name), body)
         }
         (&Method::DELETE, [_, name]) => store.delete(&key(name), &body),
         _ => {
-            panic!("the operator does {method} {path} ({media}), which the model does not support")
+            panic!(
+                "the operator does {method} {path} ({content_type}), which the model does not support"
+            )
         }
     }
 }

@@ -1,12 +1,13 @@
 //! `spec.commonLabels` and `spec.commonAnnotations`.
 
-use crds::EtcdClusterSpec;
+use crds::{EtcdClusterSpec, cluster::Services};
 use serde_json::{Value, json};
 
 use crate::model::{
-    Do, End,
-    backups::backed_up,
-    play_to_end, play_with_faults, some,
+    backups::spec_with_backups,
+    faults::{Faults, play_with_faults},
+    scenario::{Action, Expect, Scenario, SpecEdit, cluster_spec},
+    simulation::play_to_end,
     world::{NAMESPACE, World},
 };
 
@@ -54,40 +55,75 @@ fn assert_team(world: &World, team: &Value) {
 }
 
 #[test]
-fn all_objects_get_common_labels_and_lose_only_these() {
-    let mut spec = backed_up(3);
+fn client_service_loses_metadata_removed_from_spec() {
+    let mut spec = cluster_spec(1);
+    let client = &mut spec.services.client;
+    client.labels.insert("team".into(), "shop".into());
+    client.annotations.insert("internal".into(), "true".into());
+    let has_label_and_annotation = |scenario: &Scenario| {
+        let sim = play_to_end(scenario);
+        let world = sim.world.lock();
+        let service = world.store.get("services", NAMESPACE, "db-client");
+        let metadata = &service.unwrap()["metadata"];
+        (
+            metadata["labels"]["team"].is_string(),
+            metadata["annotations"]["internal"].is_string(),
+        )
+    };
+
+    let mut scenario = vec![(Action::CreateCluster(spec), Expect::Ready)];
+    assert_eq!(has_label_and_annotation(&scenario), (true, true));
+
+    let reset_services: SpecEdit = |spec| spec.services = Services::default();
+    scenario.push((Action::EditSpec(reset_services), Expect::Ready));
+    assert_eq!(has_label_and_annotation(&scenario), (false, false));
+}
+
+#[test]
+fn common_labels_are_applied_and_removed() {
+    let mut spec = spec_with_backups(3);
     spec.tls.enabled = Some(true);
     spec.services
         .client
         .labels
         .insert("team".into(), "own".into());
     set_team(&mut spec, "shop");
-    let settle = || (Do::Passes(30), End::Ready);
+    let settle = || (Action::Reconcile(30), Expect::Ready);
     let label_by_hand: fn(&mut World) = |world| {
-        let label = |claim: &mut Value| claim["metadata"]["labels"]["theirs"] = json!("1");
+        let label = |pvc: &mut Value| pvc["metadata"]["labels"]["manual"] = json!("1");
         world
             .store
             .change("persistentvolumeclaims", NAMESPACE, "db-0", label);
     };
-    let mut scenario = vec![(Do::Create(spec), End::Ready), settle()];
+    let mut scenario = vec![(Action::CreateCluster(spec), Expect::Ready), settle()];
     assert_team(&play_to_end(&scenario).world.lock(), &json!("shop"));
 
     scenario.extend([
-        (Do::Hand(label_by_hand), End::Ready),
-        (Do::Spec(|spec| set_team(spec, "orders")), End::Ready),
+        (Action::Mutate(label_by_hand), Expect::Ready),
+        (
+            Action::EditSpec(|spec| set_team(spec, "orders")),
+            Expect::Ready,
+        ),
         settle(),
     ]);
     assert_team(&play_to_end(&scenario).world.lock(), &json!("orders"));
-    play_with_faults("common labels change", &scenario, some(3));
+    play_with_faults(
+        "common labels change",
+        &scenario,
+        Faults::sparse_from_step(3),
+    );
 
-    let remove: fn(&mut EtcdClusterSpec) = |spec| {
+    let remove_common_metadata: SpecEdit = |spec| {
         spec.common_labels.clear();
         spec.common_annotations.clear();
     };
-    scenario.extend([(Do::Spec(remove), End::Ready), settle()]);
-    let run = play_to_end(&scenario);
-    let world = run.world.lock();
+    scenario.extend([
+        (Action::EditSpec(remove_common_metadata), Expect::Ready),
+        settle(),
+    ]);
+    let sim = play_to_end(&scenario);
+    let world = sim.world.lock();
     assert_team(&world, &Value::Null);
-    let claim = world.store.get("persistentvolumeclaims", NAMESPACE, "db-0");
-    assert_eq!(claim.unwrap()["metadata"]["labels"]["theirs"], "1");
+    let pvc = world.store.pvc("db-0");
+    assert_eq!(pvc.unwrap()["metadata"]["labels"]["manual"], "1");
 }

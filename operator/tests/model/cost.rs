@@ -24,6 +24,7 @@ use futures::stream;
 use http_body_util::{BodyExt, Full};
 use operator::etcd::Etcd;
 use parking_lot::Mutex;
+use planner::plan::plan;
 use prost::Message;
 use proto::etcdserverpb::{self as pb, ResponseHeader};
 use serde_json::{Value, json};
@@ -31,22 +32,23 @@ use tokio::{net::TcpListener, time::sleep};
 use tower::Service;
 
 use crate::model::{
-    NAME, Run,
-    api::Api,
-    created, plan,
-    real::Mirror,
-    served,
-    world::{Members, NAMESPACE, World},
+    CLUSTER_NAME,
+    api::ModelApi,
+    operator_process::established_crd,
+    real::mirror::Mirror,
+    scenario::create_cluster,
+    simulation::{Simulation, runtime},
+    world::{NAMESPACE, World, members::ModelEtcd},
 };
 
 /// Maximum memory of the operator with 200 clusters.
-const BUDGET_BYTES: f64 = 100.0 * 1024.0 * 1024.0;
+const MEMORY_BUDGET_BYTES: f64 = 100.0 * 1024.0 * 1024.0;
 /// How long requests are counted.
-const COUNTED: Duration = Duration::from_secs(120);
+const MEASURING_TIME: Duration = Duration::from_secs(120);
 /// Timeout for the first reconciliation of all clusters.
-const LIMIT: Duration = Duration::from_secs(300);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Set when the test runs in its own network namespace.
-const INSIDE: &str = "CAIRN_COST_INSIDE";
+const INSIDE_NAMESPACE_VARIABLE: &str = "CAIRN_COST_INSIDE";
 
 /// The local address of a connection, which identifies the target pod.
 #[derive(Clone, Copy)]
@@ -59,61 +61,72 @@ impl Connected<IncomingStream<'_, TcpListener>> for LocalAddress {
 }
 
 /// Kills the process when the test ends or fails.
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-fn name(cluster: usize) -> String {
+fn cluster_name(cluster: usize) -> String {
     format!("c{cluster:03}")
 }
 
-fn address(cluster: usize, member: usize) -> String {
+fn pod_address(cluster: usize, member: usize) -> String {
     format!("10.1.{cluster}.{}", member + 1)
 }
 
 /// Replaces the one cluster with copies that have different names and addresses.
-fn multiply(world: &mut World, pods: &[String], clusters: usize) {
+fn replicate_cluster(world: &mut World, pods: &[String], clusters: usize) {
     let objects = world.store.objects.clone();
     for cluster in 0..clusters {
-        for ((plural, namespace, own), object) in &objects {
-            if !own.starts_with(NAME) {
+        for ((plural, namespace, name), object) in &objects {
+            if !name.starts_with(CLUSTER_NAME) {
                 continue;
             }
-            let mut text = object.to_string();
+
+            let mut json = object.to_string();
             for (member, uid) in pods.iter().enumerate() {
-                let [old, new] = [uid, &address(cluster, member)]
+                let [old, new] = [uid, &pod_address(cluster, member)]
                     .map(|address| json!({ "podIP": address }).to_string());
-                text = text.replace(old.trim_matches(['{', '}']), new.trim_matches(['{', '}']));
+                json = json.replace(old.trim_matches(['{', '}']), new.trim_matches(['{', '}']));
             }
-            let text = text
-                .replace(&format!("\"{NAME}\""), &format!("\"{}\"", name(cluster)))
-                .replace(&format!("{NAME}-"), &format!("{}-", name(cluster)))
-                .replace(&format!("\"{NAME}."), &format!("\"{}.", name(cluster)))
+            let json = json
+                .replace(
+                    &format!("\"{CLUSTER_NAME}\""),
+                    &format!("\"{}\"", cluster_name(cluster)),
+                )
+                .replace(
+                    &format!("{CLUSTER_NAME}-"),
+                    &format!("{}-", cluster_name(cluster)),
+                )
+                .replace(
+                    &format!("\"{CLUSTER_NAME}."),
+                    &format!("\"{}.", cluster_name(cluster)),
+                )
                 .replace("uid-", &format!("uid-{cluster}-"));
             let key = (
                 plural.clone(),
                 namespace.clone(),
-                own.replacen(NAME, &name(cluster), 1),
+                name.replacen(CLUSTER_NAME, &cluster_name(cluster), 1),
             );
-            let copy: Value = serde_json::from_str(&text).unwrap();
+            let copy: Value = serde_json::from_str(&json).unwrap();
             world.store.objects.insert(key, Arc::new(copy));
         }
     }
+
     world
         .store
         .objects
-        .retain(|(_, _, own), _| !own.starts_with(NAME));
+        .retain(|(_, _, name), _| !name.starts_with(CLUSTER_NAME));
 }
 
 /// Serves the model's API server over HTTP. Watches stay open and send no events.
 async fn serve_api(world: Arc<Mutex<World>>, listener: TcpListener) {
     let handle = move |request: Request<Body>| {
-        let mut api = Api(world.clone());
+        let mut api = ModelApi(world.clone());
         async move {
             let query = request.uri().query().unwrap_or_default();
             if query.contains("watch=true") {
@@ -123,8 +136,8 @@ async fn serve_api(world: Arc<Mutex<World>>, listener: TcpListener) {
             let (head, body) = request.into_parts();
             let body = body.collect().await.unwrap().to_bytes();
             let body = kube::client::Body::from(body.to_vec());
-            let answer = api.call(Request::from_parts(head, body)).await;
-            answer.unwrap().map(Body::new)
+            let response = api.call(Request::from_parts(head, body)).await;
+            response.unwrap().map(Body::new)
         }
     };
     axum::serve(listener, Router::new().fallback(handle))
@@ -133,8 +146,9 @@ async fn serve_api(world: Arc<Mutex<World>>, listener: TcpListener) {
 }
 
 /// Encodes a message as a gRPC response.
-fn reply(message: impl Message) -> Response<Body> {
+fn grpc_response(message: impl Message) -> Response<Body> {
     let bytes = message.encode_to_vec();
+    // A gRPC frame: a flag for "not compressed", the length, the message.
     let mut frame = vec![0];
     frame.extend(u32::try_from(bytes.len()).unwrap().to_be_bytes());
     frame.extend(bytes);
@@ -149,101 +163,108 @@ fn reply(message: impl Message) -> Response<Body> {
 
 /// Serves all members. Each responds like the member that it is a copy of.
 async fn serve_members(world: Arc<Mutex<World>>, pods: Vec<String>, listener: TcpListener) {
-    let handle = move |ConnectInfo(LocalAddress(meant)): ConnectInfo<LocalAddress>,
+    let handle = move |ConnectInfo(LocalAddress(target)): ConnectInfo<LocalAddress>,
                        request: Request<Body>| {
-        let (members, pods) = (Members::of(&world), pods.clone());
+        let etcd = ModelEtcd::new(&world);
+        let pods = pods.clone();
         async move {
-            let IpAddr::V4(ip) = meant.ip().to_canonical() else {
-                panic!("{meant}");
+            let IpAddr::V4(ip) = target.ip().to_canonical() else {
+                panic!("{target}");
             };
             let [_, _, cluster, member] = ip.octets().map(usize::from);
+
             if request.uri().path().ends_with("/MemberList") {
-                let list = members.members(&pods).await.unwrap().into_iter();
-                let renamed = |text: String| text.replace(NAME, &name(cluster));
-                let list = list.map(|line| pb::Member {
-                    id: line.id,
-                    name: renamed(line.name),
-                    peer_ur_ls: line.peer_urls.into_iter().map(renamed).collect(),
+                let list = etcd.members(&pods).await.unwrap().into_iter();
+                let renamed = |text: String| text.replace(CLUSTER_NAME, &cluster_name(cluster));
+                let list = list.map(|entry| pb::Member {
+                    id: entry.id,
+                    name: renamed(entry.name),
+                    peer_ur_ls: entry.peer_urls.into_iter().map(renamed).collect(),
                     ..pb::Member::default()
                 });
-                return reply(pb::MemberListResponse {
+                return grpc_response(pb::MemberListResponse {
                     members: list.collect(),
                     ..pb::MemberListResponse::default()
                 });
             }
-            let status = members.status(&pods[member - 1], Duration::MAX);
-            let answer = status.await.unwrap();
-            reply(pb::StatusResponse {
+
+            let status = etcd.status(&pods[member - 1], Duration::MAX);
+            let response = status.await.unwrap();
+            grpc_response(pb::StatusResponse {
                 header: Some(ResponseHeader {
-                    cluster_id: answer.cluster_id,
-                    member_id: answer.member_id,
+                    cluster_id: response.cluster_id,
+                    member_id: response.member_id,
                     ..ResponseHeader::default()
                 }),
-                version: answer.version,
-                leader: answer.leader,
-                db_size: i64::try_from(answer.db_size).unwrap(),
-                raft_index: answer.raft_index,
+                version: response.version,
+                leader: response.leader,
+                db_size: i64::try_from(response.db_size).unwrap(),
+                raft_index: response.raft_index,
                 ..pb::StatusResponse::default()
             })
         }
     };
+
     let router = Router::new().fallback(handle);
     let service = router.into_make_service_with_connect_info::<LocalAddress>();
     axum::serve(listener, service).await.unwrap();
 }
 
 /// Values of the operator's metrics, by series.
-async fn metrics(port: u16) -> BTreeMap<String, f64> {
+async fn fetch_metrics(port: u16) -> BTreeMap<String, f64> {
     let text = Command::new("curl")
         .args(["--silent", &format!("http://127.0.0.1:{port}/metrics")])
         .output()
         .unwrap();
     let text = String::from_utf8(text.stdout).unwrap();
-    let lines = text.lines().filter_map(|line| line.rsplit_once(' '));
-    lines
+    text.lines()
+        .filter_map(|line| line.rsplit_once(' '))
         .filter_map(|(series, value)| Some((series.to_owned(), value.parse().ok()?)))
         .collect()
 }
 
-fn requests(metrics: &BTreeMap<String, f64>) -> f64 {
-    let counted = metrics.iter();
-    let counted = counted.filter(|(name, _)| name.starts_with("cairn_operator_api_requests_total"));
-    counted.map(|(_, count)| count).sum()
+fn api_request_count(metrics: &BTreeMap<String, f64>) -> f64 {
+    metrics
+        .iter()
+        .filter(|(name, _)| name.starts_with("cairn_operator_api_requests_total"))
+        .map(|(_, count)| count)
+        .sum()
 }
 
 /// Runs the named test again in its own network namespace. Returns false inside that namespace.
 fn rerun_in_network_namespace(test: &str) -> bool {
-    if env::var_os(INSIDE).is_some() {
+    if env::var_os(INSIDE_NAMESPACE_VARIABLE).is_some() {
         return false;
     }
-    let own = env::current_exe().unwrap();
-    let network =
+    let test_program = env::current_exe().unwrap();
+    let setup_script =
         "ip link set lo up && ip route add local 10.1.0.0/16 dev lo && exec \"$0\" \"$@\"";
-    let ended = Command::new("unshare")
-        .args(["--net", "sh", "-c", network])
-        .arg(own)
+    let status = Command::new("unshare")
+        .args(["--net", "sh", "-c", setup_script])
+        .arg(test_program)
         .args(["--ignored", "--nocapture", test])
-        .env(INSIDE, "yes")
+        .env(INSIDE_NAMESPACE_VARIABLE, "yes")
         .status();
-    assert!(ended.unwrap().success());
+    assert!(status.unwrap().success());
     true
 }
 
 /// Creates this many healthy clusters. Also returns the pod addresses of the original.
-fn copies(clusters: usize) -> (Arc<Mutex<World>>, Vec<String>) {
-    let run = crate::model::runtime().block_on(async {
-        let mut run = Run::new(plan);
-        let played = run.play(&vec![created(3)]).await;
-        played.unwrap_or_else(|story| panic!("{story}"));
-        run
+fn world_with_clusters(clusters: usize) -> (Arc<Mutex<World>>, Vec<String>) {
+    let sim = runtime().block_on(async {
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![create_cluster(3)]).await;
+        sim
     });
-    let mut world = run.world.lock();
-    let pods = world.store.all("pods").into_iter();
-    let pods: Vec<String> = pods
+    let mut world = sim.world.lock();
+    let pods: Vec<String> = world
+        .store
+        .all("pods")
+        .into_iter()
         .map(|pod| pod["status"]["podIP"].as_str().unwrap().to_owned())
         .collect();
-    multiply(&mut world, &pods, clusters);
-    (run.world.clone(), pods)
+    replicate_cluster(&mut world, &pods, clusters);
+    (sim.world.clone(), pods)
 }
 
 #[test]
@@ -252,16 +273,18 @@ fn two_hundred_clusters_cost_little() {
     if rerun_in_network_namespace("two_hundred_clusters_cost_little") {
         return;
     }
-    let (world, pods) = copies(200);
-    let crd = served(SCHEMA);
+    let (world, pods) = world_with_clusters(200);
+    let crd = established_crd(SCHEMA);
     world
         .lock()
         .store
         .create("customresourcedefinitions", "", crd);
+
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let api = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = format!("http://{}", api.local_addr().unwrap());
         tokio::spawn(serve_api(world.clone(), api));
+
         let folder = tempfile::tempdir().unwrap();
         let config = folder.path().join("kubeconfig");
         let text = json!({
@@ -271,9 +294,10 @@ fn two_hundred_clusters_cost_little() {
             "users": [{ "name": "u", "user": {} }],
         });
         fs::write(&config, text.to_string()).unwrap();
+
         let bytes = measure(world, pods, &config, 200).await;
         assert!(
-            bytes < BUDGET_BYTES,
+            bytes < MEMORY_BUDGET_BYTES,
             "{bytes} bytes are more than the budget"
         );
     });
@@ -285,13 +309,13 @@ fn twenty_clusters_cost_little_at_a_real_api_server() {
     if rerun_in_network_namespace("twenty_clusters_cost_little_at_a_real_api_server") {
         return;
     }
-    let (world, pods) = copies(20);
+    let (world, pods) = world_with_clusters(20);
     let mut mirror = Mirror::start();
-    mirror.follow(&world.lock().store);
+    mirror.sync_from(&world.lock().store);
     let config: PathBuf = mirror.kubeconfig();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let bytes = runtime.block_on(measure(world, pods, &config, 20));
-    assert!(bytes < BUDGET_BYTES);
+    assert!(bytes < MEMORY_BUDGET_BYTES);
 }
 
 /// Runs the operator until it has reconciled all clusters, and some minutes longer. Returns its resident memory in
@@ -302,12 +326,13 @@ async fn measure(
     config: &Path,
     clusters: usize,
 ) -> f64 {
-    let members = TcpListener::bind("0.0.0.0:2379").await.unwrap();
-    tokio::spawn(serve_members(world, pods, members));
+    let listener = TcpListener::bind("0.0.0.0:2379").await.unwrap();
+    tokio::spawn(serve_members(world, pods, listener));
+
     let folder = tempfile::tempdir().unwrap();
     let port = 8080;
     let log = folder.path().join("log");
-    let _running = Running(
+    let _operator = KillOnDrop(
         Command::new(env!("CARGO_BIN_EXE_cairn-operator"))
             .arg(format!("--metrics-address=127.0.0.1:{port}"))
             .arg(format!("--lease-namespace={NAMESPACE}"))
@@ -318,33 +343,40 @@ async fn measure(
             .spawn()
             .unwrap(),
     );
-    let running = "cairn_operator_clusters{phase=\"Running\"}";
-    let began = Instant::now();
+
+    let running_series = "cairn_operator_clusters{phase=\"Running\"}";
+    let started_at = Instant::now();
     loop {
-        let now = metrics(port).await;
-        if now
-            .get(running)
+        let current = fetch_metrics(port).await;
+        if current
+            .get(running_series)
             .is_some_and(|count| *count == clusters as f64)
         {
             break;
         }
         let log = fs::read_to_string(&log).unwrap();
-        let last = log.lines().rev().take(5).collect::<Vec<_>>().join("\n");
-        assert!(began.elapsed() < LIMIT, "{now:?}\n{last}");
+        let log_tail = log.lines().rev().take(5).collect::<Vec<_>>().join("\n");
+        assert!(
+            started_at.elapsed() < STARTUP_TIMEOUT,
+            "{current:?}\n{log_tail}"
+        );
         sleep(Duration::from_secs(1)).await;
     }
+
     // By then the operator has corrected the differences in the copies.
     sleep(Duration::from_secs(40)).await;
-    let (before, began) = (metrics(port).await, Instant::now());
-    sleep(COUNTED).await;
-    let after = metrics(port).await;
-    let minutes = began.elapsed().as_secs_f64() / 60.0;
+    let before = fetch_metrics(port).await;
+    let started_at = Instant::now();
+    sleep(MEASURING_TIME).await;
+    let after = fetch_metrics(port).await;
+
+    let minutes = started_at.elapsed().as_secs_f64() / 60.0;
     let bytes = after["cairn_operator_resident_memory_bytes"];
     println!(
         "{clusters} clusters of 3 members: {:.0} MiB, {:.0} requests to the API server a minute",
         bytes / 1024.0 / 1024.0,
-        (requests(&after) - requests(&before)) / minutes
+        (api_request_count(&after) - api_request_count(&before)) / minutes
     );
-    assert_eq!(after[running], clusters as f64);
+    assert_eq!(after[running_series], clusters as f64);
     bytes
 }

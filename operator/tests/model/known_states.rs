@@ -9,111 +9,125 @@ use std::{
 };
 
 use operator::reconcile::Memories;
+use planner::plan::plan;
 
 use crate::model::{
-    At, Checkpoint, Do, End, Run, Scenario, certificates::secure, created, faults_of, from, plan,
-    play, replicas, runtime, world::World,
+    certificates::default_tls_spec,
+    faults::{Faults, list_faults},
+    scenario::{Action, Expect, Scenario, create_cluster},
+    simulation::{Checkpoint, Position, Simulation, runtime, try_play},
+    world::World,
 };
 
 /// The number of runs that the tests of this property play.
-const LIVES: usize = 50;
+const COMPARED_RUNS: usize = 50;
 
 /// The states that runs of one scenario have reached. Each leads to success, or the scenario's test fails.
 pub struct KnownStates {
     states: HashSet<u64>,
     /// The number of runs that reached a known state.
-    joined: usize,
+    pruned_runs: usize,
 }
 
 impl KnownStates {
     /// Starts with the states of the run without faults.
-    pub fn of(moments: &[Rc<Checkpoint>]) -> Self {
+    pub fn new(checkpoints: &[Rc<Checkpoint>]) -> Self {
         Self {
-            states: moments.iter().map(|moment| moment.state()).collect(),
-            joined: 0,
+            states: checkpoints
+                .iter()
+                .map(|checkpoint| checkpoint.state_hash())
+                .collect(),
+            pruned_runs: 0,
         }
     }
 
     /// Whether no earlier run has reached this state. A run whose fault is still to come always counts as new.
-    pub fn is_new(&mut self, run: &Run, at: At) -> bool {
-        let new = !run.world.lock().has_met_fault() || self.states.insert(state_of(run, at));
-        self.joined += usize::from(!new);
-        new
+    pub fn is_new(&mut self, sim: &Simulation, position: Position) -> bool {
+        let is_new = !sim.world.lock().has_injected_fault()
+            || self.states.insert(hash_simulation(sim, position));
+        self.pruned_runs += usize::from(!is_new);
+        is_new
     }
 }
 
 impl fmt::Display for KnownStates {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (states, joined) = (self.states.len(), self.joined);
+        let states = self.states.len();
+        let pruned_runs = self.pruned_runs;
         write!(
             formatter,
-            "{states} states; {joined} lives went on as others"
+            "{states} states; {pruned_runs} runs ended early in a known state"
         )
     }
 }
 
 /// Hashes all that the rest of a run depends on: its position in the scenario, the world, and the operator's in-memory
 /// state.
-fn state(at: At, world: &World, memories: &Memories) -> u64 {
-    let mut state = DefaultHasher::new();
-    at.hash(&mut state);
-    world.hash(&mut state);
-    format!("{memories:?}").hash(&mut state);
-    state.finish()
+fn hash_state(position: Position, world: &World, memories: &Memories) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    position.hash(&mut hasher);
+    world.hash(&mut hasher);
+    format!("{memories:?}").hash(&mut hasher);
+    hasher.finish()
 }
 
-fn state_of(run: &Run, at: At) -> u64 {
-    state(at, &run.world.lock(), &run.context.clone_memories())
+fn hash_simulation(sim: &Simulation, position: Position) -> u64 {
+    hash_state(position, &sim.world.lock(), &sim.context.clone_memories())
 }
 
 impl Checkpoint {
-    fn state(&self) -> u64 {
-        state(self.at, &self.world, &self.memories)
+    fn state_hash(&self) -> u64 {
+        hash_state(self.position, &self.world, &self.memories)
     }
 }
 
 /// A failure means that the state hash omits something that matters.
 #[test]
-fn runs_that_reach_the_same_state_continue_identically() {
-    assert_same_continuation(vec![created(1), (Do::Spec(replicas(3)), End::Ready)]);
+fn equal_states_continue_identically() {
+    assert_same_continuation(vec![create_cluster(1), (Action::ScaleTo(3), Expect::Ready)]);
 }
 
 #[test]
-fn runs_with_tls_that_reach_the_same_state_continue_identically() {
-    let secure = Do::Create(secure(1));
+fn equal_states_with_tls_continue_identically() {
+    let create = Action::CreateCluster(default_tls_spec(1));
     assert_same_continuation(vec![
-        (secure, End::Ready),
-        (Do::Spec(replicas(3)), End::Ready),
+        (create, Expect::Ready),
+        (Action::ScaleTo(3), Expect::Ready),
     ]);
 }
 
 /// Plays all runs to their end, including those that reach a known state.
 fn assert_same_continuation(scenario: Scenario) {
-    let moments = play(&scenario, plan).unwrap();
-    let pairs = moments.windows(2);
-    let mut next: HashMap<u64, Option<u64>> = pairs
-        .map(|pair| (pair[0].state(), Some(pair[1].state())))
+    let checkpoints = try_play(&scenario, plan).unwrap();
+    let mut successors: HashMap<u64, Option<u64>> = checkpoints
+        .windows(2)
+        .map(|pair| (pair[0].state_hash(), Some(pair[1].state_hash())))
         .collect();
-    let mut met = 0;
-    let faults = faults_of(&moments, from(0));
-    for (moment, fault) in faults.iter().step_by(faults.len() / LIVES) {
+
+    let mut converged_runs = 0;
+    let faults = list_faults(&checkpoints, Faults::from_step(0));
+    for (checkpoint, fault) in faults.iter().step_by(faults.len() / COMPARED_RUNS) {
         let mut states = Vec::new();
-        let mut note = |run: &Run, at| {
-            if run.world.lock().has_met_fault() {
-                states.push(state_of(run, at));
+        let mut record_state = |sim: &Simulation, position| {
+            if sim.world.lock().has_injected_fault() {
+                states.push(hash_simulation(sim, position));
             }
             true
         };
         runtime().block_on(async {
-            let mut run = Run::from(moment, *fault);
-            run.play_on(&scenario, moment.at, &mut note).await.unwrap();
+            let mut sim = Simulation::with_fault(checkpoint, *fault);
+            sim.play_from(&scenario, checkpoint.position, &mut record_state)
+                .await
+                .unwrap();
         });
-        met += usize::from(states.iter().any(|state| next.contains_key(state)));
-        for (at, state) in states.iter().enumerate() {
-            let then = states.get(at + 1).copied();
-            let before = next.insert(*state, then);
-            assert!(before.is_none_or(|before| before == then), "{fault:?}");
+
+        converged_runs += usize::from(states.iter().any(|state| successors.contains_key(state)));
+        for (index, state) in states.iter().enumerate() {
+            let successor = states.get(index + 1).copied();
+            let known = successors.insert(*state, successor);
+            assert!(known.is_none_or(|known| known == successor), "{fault:?}");
         }
     }
-    assert!(met > 0, "no two came to the same one");
+
+    assert!(converged_runs > 0, "no two runs reached the same state");
 }

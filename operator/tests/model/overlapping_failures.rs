@@ -1,236 +1,258 @@
 //! Events that happen during another operation, or after another failure.
 
-use crds::EtcdClusterSpec;
-use planner::names::REPLACE;
+use planner::{names::REPLACE, plan::plan};
 
 use crate::model::{
-    Do, End, Run, Scenario, created, moments, plan, play, play_to_end, play_with_faults, replicas,
-    runtime, some,
-    world::{NAMESPACE, World},
+    faults::{Faults, play_with_faults, sample_of},
+    scenario::{Action, Expect, SpecEdit, create_cluster},
+    simulation::{Simulation, final_members, play_to_end, runtime, try_play},
+    world::World,
 };
 
-const LARGER: fn(&mut EtcdClusterSpec) = |spec| spec.storage.size.0 = "16Gi".into();
-
-/// Plays a scenario and returns the final members.
-fn members(scenario: &Scenario) -> Vec<String> {
-    play_to_end(scenario).world.lock().names()
-}
+const GROW_STORAGE: SpecEdit = |spec| spec.storage.size.0 = "16Gi".into();
 
 /// A healthy member is removed only when all others are healthy, and a member on a dead node never will be.
 #[test]
-fn a_node_that_dies_while_another_member_is_replaced_holds_up_neither() {
-    let scenario = |change: Do, passes| {
+fn node_failure_during_replacement_converges() {
+    let scenario = |change: Action, passes| {
         vec![
-            created(3),
-            (change, End::Any),
-            (Do::Passes(passes), End::Any),
-            (Do::Hand(|world| world.fail_node("db-2-0")), End::Any),
-            (Do::Passes(10), End::Ready),
+            create_cluster(3),
+            (change, Expect::Anything),
+            (Action::Reconcile(passes), Expect::Anything),
+            (
+                Action::Mutate(|world| world.fail_node_of("db-2-0")),
+                Expect::Anything,
+            ),
+            (Action::Reconcile(10), Expect::Ready),
         ]
     };
-    for passes in moments(150, 7) {
-        for change in [Do::Spec(LARGER), Do::Annotate(REPLACE, Some("db-0"))] {
+    for passes in sample_of((1..150).step_by(7)) {
+        for change in [
+            Action::EditSpec(GROW_STORAGE),
+            Action::Annotate(REPLACE, Some("db-0")),
+        ] {
             let scenario = scenario(change, passes);
-            play(&scenario, plan).unwrap_or_else(|story| panic!("after {passes} passes: {story}"));
+            try_play(&scenario, plan)
+                .unwrap_or_else(|report| panic!("after {passes} passes: {report}"));
         }
     }
-    let asked = |passes| scenario(Do::Annotate(REPLACE, Some("db-0")), passes);
-    assert_eq!(members(&asked(5)), ["db-1", "db-3", "db-4"]);
-    play_with_faults("a node dies during a replacement", &asked(5), some(3));
+
+    let replacement = |passes| scenario(Action::Annotate(REPLACE, Some("db-0")), passes);
+    assert_eq!(final_members(&replacement(5)), ["db-1", "db-3", "db-4"]);
+    play_with_faults(
+        "a node dies during a replacement",
+        &replacement(5),
+        Faults::sparse_from_step(3),
+    );
 }
 
 /// For example, a user changes the storage because a volume was lost. The model checks that no serving member is
 /// removed before it has a successor.
 #[test]
-fn serving_members_stay_until_a_lost_member_has_a_successor() {
-    for passes in moments(100, 9) {
+fn storage_change_waits_for_lost_member_successor() {
+    for passes in sample_of((1..100).step_by(9)) {
         let scenario = vec![
-            created(3),
-            (Do::Spec(LARGER), End::Any),
-            (Do::Passes(passes), End::Any),
-            (Do::EmptyDisk("db-2"), End::Any),
-            (Do::DeletePod("db-2-0"), End::Ready),
+            create_cluster(3),
+            (Action::EditSpec(GROW_STORAGE), Expect::Anything),
+            (Action::Reconcile(passes), Expect::Anything),
+            (Action::WipeDisk("db-2"), Expect::Anything),
+            (Action::DeletePod("db-2-0"), Expect::Ready),
         ];
-        play(&scenario, plan).unwrap_or_else(|story| panic!("after {passes} passes: {story}"));
+        try_play(&scenario, plan)
+            .unwrap_or_else(|report| panic!("after {passes} passes: {report}"));
     }
+
     let scenario = vec![
-        created(3),
-        (Do::EmptyDisk("db-1"), End::Any),
-        (Do::DeletePod("db-1-0"), End::Any),
-        (Do::Spec(LARGER), End::Ready),
+        create_cluster(3),
+        (Action::WipeDisk("db-1"), Expect::Anything),
+        (Action::DeletePod("db-1-0"), Expect::Anything),
+        (Action::EditSpec(GROW_STORAGE), Expect::Ready),
     ];
-    play_with_faults("a disk lost and others asked for", &scenario, some(1));
+    play_with_faults(
+        "disk lost during a storage change",
+        &scenario,
+        Faults::sparse_from_step(1),
+    );
 }
 
 /// Fails the node of a new member, if its pod exists yet.
-fn fail(world: &mut World, pod: &str) {
-    if world.store.get("pods", NAMESPACE, pod).is_some() {
-        world.fail_node(pod);
+fn fail_node_if_scheduled(world: &mut World, pod: &str) {
+    if world.store.pod(pod).is_some() {
+        world.fail_node_of(pod);
     }
 }
 
 #[test]
-fn a_new_member_whose_node_dies_is_given_up() {
-    let newest: fn(&mut World) = |world| fail(world, "db-1-0");
-    let successor: fn(&mut World) = |world| fail(world, "db-3-0");
-    for passes in moments(40, 3) {
-        let grows = vec![
-            created(1),
-            (Do::Spec(replicas(3)), End::Any),
-            (Do::Passes(passes), End::Any),
-            (Do::Hand(newest), End::Any),
-            (Do::Passes(10), End::Ready),
+fn new_member_on_dead_node_is_abandoned() {
+    let fail_new_member: fn(&mut World) = |world| fail_node_if_scheduled(world, "db-1-0");
+    let fail_successor: fn(&mut World) = |world| fail_node_if_scheduled(world, "db-3-0");
+    for passes in sample_of((1..40).step_by(3)) {
+        let scale_out = vec![
+            create_cluster(1),
+            (Action::ScaleTo(3), Expect::Anything),
+            (Action::Reconcile(passes), Expect::Anything),
+            (Action::Mutate(fail_new_member), Expect::Anything),
+            (Action::Reconcile(10), Expect::Ready),
         ];
-        let replaces = vec![
-            created(3),
-            (Do::Annotate(REPLACE, Some("db-0")), End::Any),
-            (Do::Passes(passes), End::Any),
-            (Do::Hand(successor), End::Any),
-            (Do::Passes(10), End::Ready),
+        let replacement = vec![
+            create_cluster(3),
+            (Action::Annotate(REPLACE, Some("db-0")), Expect::Anything),
+            (Action::Reconcile(passes), Expect::Anything),
+            (Action::Mutate(fail_successor), Expect::Anything),
+            (Action::Reconcile(10), Expect::Ready),
         ];
-        for scenario in [grows, replaces] {
-            play(&scenario, plan).unwrap_or_else(|story| panic!("after {passes} passes: {story}"));
+        for scenario in [scale_out, replacement] {
+            try_play(&scenario, plan)
+                .unwrap_or_else(|report| panic!("after {passes} passes: {report}"));
         }
     }
 }
 
 #[test]
-fn a_new_member_whose_disk_does_not_reach_its_node_or_went_with_it_is_given_up() {
-    let detach: fn(&mut World) = |world| _ = world.detached.insert("db-1".to_owned());
-    let lose: fn(&mut World) = |world| {
-        world.lose_node("db-1-0");
+fn new_member_without_usable_volume_is_abandoned() {
+    let detach: fn(&mut World) = |world| _ = world.unattachable.insert("db-1".to_owned());
+    let delete_node: fn(&mut World) = |world| {
+        world.delete_node_of("db-1-0");
     };
     let detached = vec![
-        created(1),
-        (Do::Hand(detach), End::Any),
-        (Do::Spec(replicas(3)), End::Any),
-        (Do::Passes(10), End::Ready),
+        create_cluster(1),
+        (Action::Mutate(detach), Expect::Anything),
+        (Action::ScaleTo(3), Expect::Anything),
+        (Action::Reconcile(10), Expect::Ready),
     ];
-    assert_eq!(members(&detached), ["db-0", "db-2", "db-3"]);
-    let lost = vec![
-        created(1),
-        (Do::Hand(World::keep_disks_on_nodes), End::Any),
-        (Do::Spec(replicas(3)), End::Any),
-        (Do::Passes(8), End::Any),
-        (Do::Hand(lose), End::Any),
-        (Do::Passes(10), End::Ready),
-    ];
-    assert_eq!(members(&lost), ["db-0", "db-2", "db-3"]);
-}
+    assert_eq!(final_members(&detached), ["db-0", "db-2", "db-3"]);
 
-fn corrupt(world: &mut World, wrong: &str, named: &str) {
-    let named = world.space(named).1;
-    let (space, wrong) = world.space(wrong);
-    space.corrupt(wrong, named);
+    let lost = vec![
+        create_cluster(1),
+        (Action::Mutate(World::use_local_volumes), Expect::Anything),
+        (Action::ScaleTo(3), Expect::Anything),
+        (Action::Reconcile(8), Expect::Anything),
+        (Action::Mutate(delete_node), Expect::Anything),
+        (Action::Reconcile(10), Expect::Ready),
+    ];
+    assert_eq!(final_members(&lost), ["db-0", "db-2", "db-3"]);
 }
 
 /// Two of three members are left, with different keys. Requests fail, and only a user can decide which is correct.
 #[test]
-fn a_named_corrupt_member_is_replaced_while_another_is_down() {
-    let all = ["db-0", "db-1", "db-2"];
-    for away in all {
-        for wrong in all.into_iter().filter(|wrong| *wrong != away) {
-            for named in all.into_iter().filter(|named| *named != away) {
-                let play = async {
-                    let mut run = Run::new(plan);
-                    run.live(&vec![created(3)]).await;
+fn named_corrupt_member_is_replaced_despite_outage() {
+    let members = ["db-0", "db-1", "db-2"];
+    for failed in members {
+        for corrupted in members.into_iter().filter(|corrupted| *corrupted != failed) {
+            for accused in members.into_iter().filter(|accused| *accused != failed) {
+                let case = async {
+                    let mut sim = Simulation::new(plan);
+                    sim.play(&vec![create_cluster(3)]).await;
                     {
-                        let mut world = run.world.lock();
-                        world.fail_node(&format!("{away}-0"));
-                        corrupt(&mut world, wrong, named);
+                        let mut world = sim.world.lock();
+                        world.fail_node_of(&format!("{failed}-0"));
+                        world.corrupt(corrupted, accused);
                     }
-                    let stalled = End::Stalled("CorruptUndecided");
+
+                    let stalled = Expect::Stalled("CorruptUndecided");
                     let scenario = vec![
-                        (Do::Passes(5), stalled),
-                        (Do::Annotate(REPLACE, Some(wrong)), End::Ready),
+                        (Action::Reconcile(5), stalled),
+                        (Action::Annotate(REPLACE, Some(corrupted)), Expect::Ready),
                     ];
-                    run.live(&scenario).await;
-                    let left = run.world.lock().names();
-                    assert_eq!(left.len(), 3);
-                    assert!(left.iter().all(|name| name != away && name != wrong));
+                    sim.play(&scenario).await;
+                    let remaining = sim.world.lock().member_names();
+                    assert_eq!(remaining.len(), 3);
+                    assert!(
+                        remaining
+                            .iter()
+                            .all(|name| name != failed && name != corrupted)
+                    );
                 };
-                runtime().block_on(play);
+                runtime().block_on(case);
             }
         }
     }
-    let happens: fn(&mut World) = |world| {
-        world.fail_node("db-2-0");
-        corrupt(world, "db-0", "db-1");
+
+    let disrupt: fn(&mut World) = |world| {
+        world.fail_node_of("db-2-0");
+        world.corrupt("db-0", "db-1");
     };
     let scenario = vec![
-        created(3),
-        (Do::Hand(happens), End::Stalled("CorruptUndecided")),
-        (Do::Annotate(REPLACE, Some("db-0")), End::Ready),
+        create_cluster(3),
+        (Action::Mutate(disrupt), Expect::Stalled("CorruptUndecided")),
+        (Action::Annotate(REPLACE, Some("db-0")), Expect::Ready),
     ];
-    play_with_faults("corrupt while another one is away", &scenario, some(1));
+    play_with_faults(
+        "corrupt while another member is down",
+        &scenario,
+        Faults::sparse_from_step(1),
+    );
 }
 
 #[test]
-fn a_member_that_is_down_hides_no_alarm() {
-    let happens: fn(&mut World) = |world| {
-        world.fail_node("db-2-0");
-        world.space("db-0").0.fill(950, 100);
+fn failed_member_hides_no_alarm() {
+    let disrupt: fn(&mut World) = |world| {
+        world.fail_node_of("db-2-0");
+        world.fill_quota_with_live_keys();
     };
     let scenario = vec![
-        created(3),
-        (Do::Hand(happens), End::Any),
-        (Do::Passes(20), End::Stalled("NoSpace")),
+        create_cluster(3),
+        (Action::Mutate(disrupt), Expect::Anything),
+        (Action::Reconcile(20), Expect::Stalled("NoSpace")),
     ];
-    let run = play_to_end(&scenario);
-    assert!(run.world.lock().names().contains(&"db-2".to_owned()));
+    let sim = play_to_end(&scenario);
+    assert!(sim.world.lock().member_names().contains(&"db-2".to_owned()));
 }
 
 #[test]
-fn a_corrupt_member_leaves_also_when_more_vote_than_are_asked_for() {
+fn corrupt_member_is_removed_among_surplus_voters() {
     // The corrupt member is the successor of one that still votes.
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        run.live(&vec![created(3)]).await;
-        run.act(&Do::Annotate(REPLACE, Some("db-0")));
-        while run.world.lock().counts() != (4, 0) {
-            run.pass().await;
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![create_cluster(3)]).await;
+        sim.apply(&Action::Annotate(REPLACE, Some("db-0")));
+        while sim.world.lock().voters_and_learners() != (4, 0) {
+            sim.reconcile().await;
         }
-        corrupt(&mut run.world.lock(), "db-3", "db-3");
-        run.live(&vec![(Do::Passes(2), End::Ready)]).await;
-        assert_eq!(run.world.lock().names(), ["db-1", "db-2", "db-4"]);
+        sim.world.lock().corrupt("db-3", "db-3");
+        sim.play(&vec![(Action::Reconcile(2), Expect::Ready)]).await;
+        assert_eq!(sim.world.lock().member_names(), ["db-1", "db-2", "db-4"]);
     });
+
     // Scale-in would normally remove the member that is down first.
-    let happens: fn(&mut World) = |world| {
-        world.fail_node("db-4-0");
-        corrupt(world, "db-1", "db-1");
+    let disrupt: fn(&mut World) = |world| {
+        world.fail_node_of("db-4-0");
+        world.corrupt("db-1", "db-1");
     };
     let scenario = vec![
-        created(5),
-        (Do::Hand(happens), End::Any),
-        (Do::Spec(replicas(3)), End::Ready),
+        create_cluster(5),
+        (Action::Mutate(disrupt), Expect::Anything),
+        (Action::ScaleTo(3), Expect::Ready),
     ];
-    assert_eq!(members(&scenario), ["db-0", "db-2", "db-3"]);
-    play_with_faults("corrupt when fewer are asked for", &scenario, some(1));
+    assert_eq!(final_members(&scenario), ["db-0", "db-2", "db-3"]);
+    play_with_faults(
+        "corrupt during scale-in",
+        &scenario,
+        Faults::sparse_from_step(1),
+    );
 }
 
 /// The successor never joins, or has to replace another member.
 #[test]
-fn a_replacement_survives_the_manual_removal_of_the_successor_or_another_member() {
-    let removals: [fn(&mut World); 3] = [
-        |world| remove(world, "db-1"),
-        |world| remove(world, "db-2"),
-        |world| remove(world, "db-3"),
-    ];
-    for (count, removal) in [(1, 0), (3, 1), (3, 2)] {
-        for passes in moments(30, 1) {
+fn replacement_survives_manual_member_removal() {
+    let remove_db_1: fn(&mut World) = |world| remove_if_allowed(world, "db-1");
+    let remove_db_2: fn(&mut World) = |world| remove_if_allowed(world, "db-2");
+    let remove_db_3: fn(&mut World) = |world| remove_if_allowed(world, "db-3");
+    for (replicas, removal) in [(1, remove_db_1), (3, remove_db_2), (3, remove_db_3)] {
+        for passes in sample_of(1..30) {
             let scenario = vec![
-                created(count),
-                (Do::Annotate(REPLACE, Some("db-0")), End::Any),
-                (Do::Passes(passes), End::Any),
-                (Do::Hand(removals[removal]), End::Ready),
+                create_cluster(replicas),
+                (Action::Annotate(REPLACE, Some("db-0")), Expect::Anything),
+                (Action::Reconcile(passes), Expect::Anything),
+                (Action::Mutate(removal), Expect::Ready),
             ];
-            let names = members(&scenario);
+            let names = final_members(&scenario);
             assert!(!names.contains(&"db-0".to_owned()), "{names:?}");
         }
     }
 }
 
-fn remove(world: &mut World, member: &str) {
+fn remove_if_allowed(world: &mut World, member: &str) {
     if world.may_remove(member) {
         world.remove_member(member);
     }
@@ -238,16 +260,22 @@ fn remove(world: &mut World, member: &str) {
 
 /// The hashes that were requested for the first alarm do not cover the second corruption.
 #[test]
-fn a_member_that_becomes_corrupt_during_the_replacement_of_another_is_replaced_too() {
-    for passes in moments(60, 1) {
+fn second_corruption_during_replacement_is_repaired() {
+    for passes in sample_of(1..60) {
         let scenario = vec![
-            created(5),
-            (Do::Hand(|world| corrupt(world, "db-1", "db-1")), End::Any),
-            (Do::Passes(passes), End::Any),
-            (Do::Hand(|world| corrupt(world, "db-2", "db-2")), End::Ready),
+            create_cluster(5),
+            (
+                Action::Mutate(|world| world.corrupt("db-1", "db-1")),
+                Expect::Anything,
+            ),
+            (Action::Reconcile(passes), Expect::Anything),
+            (
+                Action::Mutate(|world| world.corrupt("db-2", "db-2")),
+                Expect::Ready,
+            ),
         ];
         assert_eq!(
-            members(&scenario),
+            final_members(&scenario),
             ["db-0", "db-3", "db-4", "db-5", "db-6"],
             "{passes}"
         );
@@ -256,20 +284,20 @@ fn a_member_that_becomes_corrupt_during_the_replacement_of_another_is_replaced_t
 
 /// Its record and its pod are recreated, because its removal has no quorum without it.
 #[test]
-fn a_leaving_member_is_kept_running_while_the_quorum_needs_it() {
-    let happens: fn(&mut World) = |world| {
-        if world.restart_without("db-1") {
-            let record = ["configmaps", NAMESPACE, "db-2"].map(str::to_owned);
-            world.store.objects.remove(&record.into());
+fn leaving_member_keeps_running_for_quorum() {
+    let disrupt: fn(&mut World) = |world| {
+        if world.restart_all_and_wipe("db-1") {
+            world.store.remove("configmaps", "db-2");
         }
     };
-    for passes in moments(12, 1) {
+    for passes in sample_of(1..12) {
         let scenario = vec![
-            created(3),
-            (Do::Spec(replicas(1)), End::Any),
-            (Do::Passes(passes), End::Any),
-            (Do::Hand(happens), End::Ready),
+            create_cluster(3),
+            (Action::ScaleTo(1), Expect::Anything),
+            (Action::Reconcile(passes), Expect::Anything),
+            (Action::Mutate(disrupt), Expect::Ready),
         ];
-        play(&scenario, plan).unwrap_or_else(|story| panic!("after {passes} passes: {story}"));
+        try_play(&scenario, plan)
+            .unwrap_or_else(|report| panic!("after {passes} passes: {report}"));
     }
 }

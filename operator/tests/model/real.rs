@@ -11,7 +11,7 @@
 //! - The model's server responds like the real one: the same code, reason, list items, and every field that the model
 //!   knows. So the results of thousands of model runs apply to a real server too.
 
-mod mirror;
+pub mod mirror;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,25 +31,28 @@ use http_body_util::BodyExt;
 use kube::{Client, client::Body};
 use operator::reconcile::PassOutcome;
 use parking_lot::Mutex;
+use planner::plan::plan;
 use serde_json::Value;
 use tower::{BoxError, Service};
 
-pub use self::mirror::Mirror;
-use self::mirror::{OWN, Real};
+use self::mirror::{GENERATED_FIELDS, Mirror, RealApiServer};
 use crate::model::{
-    ADOPT, Do, End, FATES, FAULT_COVERAGE, FaultCoverage, NAME, PASSES, Run, Scenario,
-    api::{Api, ApiResponse, Key, Right, required_right},
-    created, plan, replicas, rights, runtime, settings, sized,
-    world::{Fate, Fault, NAMESPACE, World},
+    CLUSTER_NAME,
+    api::{ApiResponse, Key, ModelApi, Permission, required_permission},
+    faults::{FAULT_COVERAGE, FAULT_KINDS, FaultCoverage},
+    operator_settings, rights,
+    scenario::{Action, Expect, Scenario, adopt_old_pvcs, cluster_spec, create_cluster},
+    simulation::{MAX_PASSES, Simulation, runtime},
+    world::{Fault, FaultKind, NAMESPACE, World},
 };
 
 /// Every n-th mutating call gets a fault.
-const EVERY: u64 = 5;
+const FAULT_INTERVAL: u64 = 5;
 
 /// Finds the first difference between the model's response and the real one. Fields that the real server adds do not
 /// count.
-fn difference(model: &Value, real: &Value, at: &str) -> Option<String> {
-    let differ = || Some(format!("{at}: {model} and not {real}"));
+fn find_difference(model: &Value, real: &Value, path: &str) -> Option<String> {
+    let mismatch = || Some(format!("{path}: {model} and not {real}"));
     match (model, real) {
         // An empty value equals a missing one.
         (Value::Array(model), Value::Null) if model.is_empty() => None,
@@ -57,62 +60,70 @@ fn difference(model: &Value, real: &Value, at: &str) -> Option<String> {
         (Value::Bool(false), Value::Null) => None,
         (Value::Object(model), _) => {
             // Only clients write these maps, so the real object may have no extra entries.
-            let exact = ["/annotations", "/labels", "/data"]
+            let must_match_exactly = ["/annotations", "/labels", "/data"]
                 .iter()
-                .any(|end| at.ends_with(end));
-            let known = real.as_object().into_iter().flatten();
+                .any(|suffix| path.ends_with(suffix));
+            let real_fields = real.as_object().into_iter().flatten();
             // The real server labels a pod with the topology of its node.
-            let known = known.filter(|(name, _)| !name.starts_with("topology.kubernetes.io/"));
-            let mut unknown = known.filter(|(name, _)| exact && !model.contains_key(*name));
-            if let Some((name, _)) = unknown.next() {
-                return Some(format!("{at}: {name} is left"));
+            let mut extra_fields = real_fields
+                .filter(|(name, _)| !name.starts_with("topology.kubernetes.io/"))
+                .filter(|(name, _)| must_match_exactly && !model.contains_key(*name));
+            if let Some((name, _)) = extra_fields.next() {
+                return Some(format!("{path}: {name} is left"));
             }
-            let fields = model
+            model
                 .iter()
-                .filter(|(name, _)| !OWN.contains(&name.as_str()));
-            let mut fields = fields.filter(|(_, value)| !value.is_null());
-            fields.find_map(|(name, value)| difference(value, &real[name], &format!("{at}/{name}")))
+                .filter(|(name, _)| !GENERATED_FIELDS.contains(&name.as_str()))
+                .filter(|(_, value)| !value.is_null())
+                .find_map(|(name, value)| {
+                    find_difference(value, &real[name], &format!("{path}/{name}"))
+                })
         }
-        (Value::Array(model), Value::Array(real)) if model.len() == real.len() => {
-            let mut items = model.iter().zip(real).enumerate();
-            items.find_map(|(n, (model, real))| difference(model, real, &format!("{at}/{n}")))
-        }
-        _ if model != real => differ(),
+        (Value::Array(model), Value::Array(real)) if model.len() == real.len() => model
+            .iter()
+            .zip(real)
+            .enumerate()
+            .find_map(|(index, (model, real))| {
+                find_difference(model, real, &format!("{path}/{index}"))
+            }),
+        _ if model != real => mismatch(),
         _ => None,
     }
 }
 
 /// The comparisons of one run.
 #[derive(Default)]
-struct Compared {
-    answers: usize,
-    kinds: BTreeSet<Right>,
+struct Comparisons {
+    responses: usize,
+    kinds: BTreeSet<Permission>,
     /// The first difference for each kind of request.
-    differences: BTreeMap<Right, String>,
+    differences: BTreeMap<Permission, String>,
 }
 
 /// Sends each request to the model's API server and to a real one.
 #[derive(Clone)]
 struct TeeApi {
-    api: Api,
+    api: ModelApi,
     mirror: Arc<Mutex<Mirror>>,
-    compared: Arc<Mutex<Compared>>,
+    comparisons: Arc<Mutex<Comparisons>>,
 }
 
 /// Predicts the fault of the next call. The model's server decides the same when it gets the call.
-fn next_fate(world: &World, changes: bool) -> Fate {
-    let met = world.fault.filter(|fault| {
-        if fault.changes {
-            changes && world.changes + 1 == fault.at
-        } else {
-            world.calls + 1 == fault.at
-        }
-    });
-    met.map_or(Fate::Normal, |fault| fault.fate)
+fn next_fault_kind(world: &World, is_write: bool) -> FaultKind {
+    world
+        .fault
+        .filter(|fault| {
+            if fault.counts_only_writes {
+                is_write && world.writes + 1 == fault.call_number
+            } else {
+                world.calls + 1 == fault.call_number
+            }
+        })
+        .map_or(FaultKind::None, |fault| fault.kind)
 }
 
 /// The object that a request is about.
-fn key(head: &Parts, body: &Value) -> Key {
+fn object_key(head: &Parts, body: &Value) -> Key {
     let parts: Vec<&str> = head.uri.path().split('/').collect();
     let rest = match parts[1] {
         "api" => &parts[3..],
@@ -122,19 +133,22 @@ fn key(head: &Parts, body: &Value) -> Key {
         ["namespaces", namespace, rest @ ..] => (*namespace, rest),
         rest => ("", rest),
     };
-    let name = rest.get(1).copied().or(body["metadata"]["name"].as_str());
-    let name = name.unwrap_or_default();
+    let name = rest
+        .get(1)
+        .copied()
+        .or(body["metadata"]["name"].as_str())
+        .unwrap_or_default();
     (rest[0].to_owned(), namespace.to_owned(), name.to_owned())
 }
 
 /// Converts a real object for the operator. It gets the model's UID, version and times, because each server generates
 /// its own and the model has its own clock. It also gets the model's pod address, which a real server would refuse.
-fn for_operator(model: &Value, mut real: Value) -> Value {
-    for field in OWN {
+fn with_model_metadata(model: &Value, mut real: Value) -> Value {
+    for field in GENERATED_FIELDS {
         let metadata = real["metadata"].as_object_mut().unwrap();
         match &model["metadata"][field] {
             Value::Null => _ = metadata.remove(field),
-            own => _ = metadata.insert(field.to_owned(), own.clone()),
+            value => _ = metadata.insert(field.to_owned(), value.clone()),
         }
     }
     if model["status"]["podIP"].is_string() {
@@ -146,54 +160,63 @@ fn for_operator(model: &Value, mut real: Value) -> Value {
 impl TeeApi {
     /// Compares both responses, and returns the one for the operator.
     fn compare(&self, head: &Parts, model: &ApiResponse, real: &ApiResponse) -> Value {
-        let what = format!("{} {}", head.method, head.uri);
-        assert_eq!(model.0, real.0, "{what}: {model:?} and not {real:?}");
-        let mut compared = self.compared.lock();
-        compared.answers += 1;
-        let right = required_right(&head.method, head.uri.path());
-        compared.kinds.insert(right.clone());
-        let translated = self.mirror.lock().to_model(&real.1);
-        if model.0 >= 300 {
+        let request = format!("{} {}", head.method, head.uri);
+        let (model_code, model_body) = model;
+        let (real_code, real_body) = real;
+        assert_eq!(
+            model_code, real_code,
+            "{request}: {model:?} and not {real:?}"
+        );
+        let mut comparisons = self.comparisons.lock();
+        comparisons.responses += 1;
+        let permission = required_permission(&head.method, head.uri.path());
+        comparisons.kinds.insert(permission.clone());
+        let translated = self.mirror.lock().to_model(real_body);
+
+        if *model_code >= 300 {
             assert_eq!(
-                model.1["reason"], translated["reason"],
-                "{what}: {translated}"
+                model_body["reason"], translated["reason"],
+                "{request}: {translated}"
             );
             return translated;
         }
-        if let Some(items) = model.1["items"].as_array() {
+
+        if let Some(items) = model_body["items"].as_array() {
             let name = |item: &Value| item["metadata"]["name"].to_string();
             let names = |items: &[Value]| items.iter().map(name).collect::<Vec<_>>();
             let found = translated["items"].as_array().unwrap();
-            assert_eq!(names(items), names(found), "{what}");
-            let pairs = items.iter().zip(found);
-            let items: Vec<Value> = pairs
-                .map(|(model, real)| for_operator(model, real.clone()))
+            assert_eq!(names(items), names(found), "{request}");
+            let items: Vec<Value> = items
+                .iter()
+                .zip(found)
+                .map(|(model, real)| with_model_metadata(model, real.clone()))
                 .collect();
             let mut list = translated.clone();
             list["items"] = items.into();
             return list;
         }
+
         if head.method == Method::DELETE {
-            return model.1.clone();
+            return model_body.clone();
         }
-        let mut wanted = self.mirror.lock().real(&model.1);
+        let mut expected = self.mirror.lock().to_real(model_body);
         if !head.uri.path().contains("/etcdclusters/") {
-            wanted["status"].take();
+            expected["status"].take();
         }
-        if let Some(found) = difference(&wanted, &real.1, "") {
-            let first = compared.differences.entry(right);
-            first.or_insert(format!("{what}{found}"));
+        if let Some(found) = find_difference(&expected, real_body, "") {
+            let first = comparisons.differences.entry(permission);
+            first.or_insert(format!("{request}{found}"));
         }
-        for_operator(&model.1, translated)
+        with_model_metadata(model_body, translated)
     }
 
     /// Records that the model's object corresponds to this real one.
-    fn learn(&self, key: &Key, real: &ApiResponse) {
+    fn record_counterpart(&self, key: &Key, real: &ApiResponse) {
         if let Some(object) = self.api.0.lock().store.objects.get(key)
             && real.0 < 300
             && real.1["metadata"]["uid"].is_string()
         {
-            self.mirror.lock().learn(key, object, &real.1);
+            self.mirror.lock().record_counterpart(key, object, &real.1);
         }
     }
 }
@@ -208,143 +231,153 @@ impl Service<Request<Body>> for TeeApi {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let mut both = self.clone();
+        let mut tee = self.clone();
         async move {
             let (head, body) = request.into_parts();
             let bytes = body.collect().await?.to_bytes();
             let body: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-            let fate = next_fate(&both.api.0.lock(), head.method != Method::GET);
-            let arrives = matches!(fate, Fate::Normal | Fate::LoseAnswer | Fate::KillAfter);
+            let fault_kind = next_fault_kind(&tee.api.0.lock(), head.method != Method::GET);
+            let reaches_server = matches!(
+                fault_kind,
+                FaultKind::None | FaultKind::LoseResponse | FaultKind::KillOperatorAfter
+            );
+
             // Evictions need the disruption controller, and the real server does not have the scenario's admission
             // rules.
             let path = head.uri.path();
-            let refused = both.api.0.lock().is_refused(&head.method, path, &body);
-            let real = (arrives && !refused && !path.ends_with("/eviction")).then(|| {
-                let mut mirror = both.mirror.lock();
-                mirror.follow(&both.api.0.lock().store);
+            let is_refused = tee.api.0.lock().is_refused(&head.method, path, &body);
+            let real = (reaches_server && !is_refused && !path.ends_with("/eviction")).then(|| {
+                let mut mirror = tee.mirror.lock();
+                mirror.sync_from(&tee.api.0.lock().store);
                 if head.method == Method::DELETE {
-                    mirror.keep(&key(&head, &body));
+                    mirror.keep_deleted_pod(&object_key(&head, &body));
                 }
-                let (code, said) = mirror.serve(&head, &body);
-                let rule = both.api.0.lock().store.admission;
-                let writes = code < 300 && !matches!(head.method, Method::GET | Method::DELETE);
-                match rule.filter(|_| writes) {
-                    Some(rule) => (code, mirror.amend(&key(&head, &body), rule, said)),
-                    None => (code, said),
+                let (code, response) = mirror.forward(&head, &body);
+                let rule = tee.api.0.lock().store.admission;
+                let has_written =
+                    code < 300 && !matches!(head.method, Method::GET | Method::DELETE);
+                match rule.filter(|_| has_written) {
+                    Some(rule) => (
+                        code,
+                        mirror.apply_admission(&object_key(&head, &body), rule, response),
+                    ),
+                    None => (code, response),
                 }
             });
+
             let request = Request::from_parts(head.clone(), Body::from(bytes.to_vec()));
             // The model's server never waits, so a call that is not ready now will never complete.
-            let answered = both.api.call(request).now_or_never();
+            let model_response = tee.api.call(request).now_or_never();
             if let Some(real) = &real
                 && !matches!(head.method, Method::GET | Method::DELETE)
             {
-                both.learn(&key(&head, &body), real);
+                tee.record_counterpart(&object_key(&head, &body), real);
             }
-            let Some(answered) = answered else {
+
+            let Some(model_response) = model_response else {
                 return futures::future::pending().await;
             };
-            let (answered, body) = answered?.into_parts();
+            let (model_response, body) = model_response?.into_parts();
             let mut body = body.collect().await?.to_bytes().to_vec();
             if let Some(real) = real {
-                let model = (answered.status.as_u16(), serde_json::from_slice(&body)?);
-                body = both.compare(&head, &model, &real).to_string().into_bytes();
+                let model = (
+                    model_response.status.as_u16(),
+                    serde_json::from_slice(&body)?,
+                );
+                body = tee.compare(&head, &model, &real).to_string().into_bytes();
             }
-            Ok(Response::from_parts(answered, Body::from(body)))
+            Ok(Response::from_parts(model_response, Body::from(body)))
         }
         .boxed()
     }
 }
 
 /// A run whose operator gets the responses of the real server.
-struct RealRun {
-    run: Run,
-    both: TeeApi,
-    /// The first step of the scenario that gets faults.
-    from: usize,
-    /// The index in [`FATES`] of the first fault.
-    first: usize,
+struct RealSimulation {
+    sim: Simulation,
+    tee: TeeApi,
+    first_faulty_step: usize,
+    /// The index in [`FAULT_KINDS`] of the first fault.
+    first_fault_kind: usize,
     /// The number of faults so far.
     faults: usize,
 }
 
-impl RealRun {
-    fn new(server: &Arc<Real>, from: usize) -> Self {
-        static LIVES: AtomicUsize = AtomicUsize::new(0);
-        let first = LIVES.fetch_add(1, Ordering::Relaxed);
-        let space = format!("life-{first}");
-        let run = Run::new(plan);
-        let both = TeeApi {
-            api: Api(run.world.clone()),
-            mirror: Arc::new(Mutex::new(Mirror::new(server, &space))),
-            compared: Arc::default(),
+impl RealSimulation {
+    fn new(server: &Arc<RealApiServer>, first_faulty_step: usize) -> Self {
+        static STARTED_RUNS: AtomicUsize = AtomicUsize::new(0);
+        let first_fault_kind = STARTED_RUNS.fetch_add(1, Ordering::Relaxed);
+        let namespace = format!("life-{first_fault_kind}");
+        let sim = Simulation::new(plan);
+        let tee = TeeApi {
+            api: ModelApi(sim.world.clone()),
+            mirror: Arc::new(Mutex::new(Mirror::new(server, &namespace))),
+            comparisons: Arc::default(),
         };
-        let mut life = Self {
-            run,
-            both,
-            from,
-            first,
+        let mut real_sim = Self {
+            sim,
+            tee,
+            first_faulty_step,
+            first_fault_kind,
             faults: 0,
         };
-        life.start_operator();
-        life
+        real_sim.start_operator();
+        real_sim
     }
 
     /// Starts a new operator process, without in-memory state.
     fn start_operator(&mut self) {
-        let client = Client::new(self.both.clone(), NAMESPACE);
-        self.run.context = Run::operator_at(client, &self.run.world, plan, settings());
+        let client = Client::new(self.tee.clone(), NAMESPACE);
+        self.sim.context = Simulation::new_operator_with_client(
+            client,
+            &self.sim.world,
+            plan,
+            operator_settings(),
+        );
     }
 
     /// Arms the next fault once the previous one has been injected.
     fn prepare_fault(&mut self) {
-        let mut world = self.run.world.lock();
-        if !world.has_met_fault() {
+        let mut world = self.sim.world.lock();
+        if !world.has_injected_fault() {
             return;
         }
         self.faults += usize::from(world.fault.is_some());
         world.fault = Some(Fault {
-            at: world.changes + EVERY,
-            changes: true,
-            fate: FATES[(self.first + self.faults) % FATES.len()],
+            call_number: world.writes + FAULT_INTERVAL,
+            counts_only_writes: true,
+            kind: FAULT_KINDS[(self.first_fault_kind + self.faults) % FAULT_KINDS.len()],
         });
     }
 
-    async fn pass(&mut self) -> Option<PassOutcome> {
-        let killed = self.run.world.lock().killed.clone();
-        let passed = tokio::select! {
-            passed = self.run.context.run_pass(NAMESPACE, NAME) => Some(passed),
+    async fn reconcile(&mut self) -> Option<PassOutcome> {
+        let killed = self.sim.world.lock().killed.clone();
+        let outcome = tokio::select! {
+            outcome = self.sim.context.run_pass(NAMESPACE, CLUSTER_NAME) => Some(outcome),
             () = killed.notified() => None,
         };
-        if passed.is_none() {
+        if outcome.is_none() {
             self.start_operator();
         }
-        self.run.world.lock().tick();
-        passed?.ok()
+        self.sim.world.lock().tick();
+        outcome?.ok()
     }
 
-    async fn play(&mut self, scenario: &Scenario) -> Result<(), String> {
-        for (step, (what, end)) in scenario.iter().enumerate() {
-            self.run.act(what);
-            let least = match what {
-                Do::Passes(count) => *count,
-                _ => 2,
-            };
+    async fn try_play(&mut self, scenario: &Scenario) -> Result<(), String> {
+        for (step, (action, expected)) in scenario.iter().enumerate() {
+            self.sim.apply(action);
             for passes in 1.. {
-                if step >= self.from {
+                if step >= self.first_faulty_step {
                     self.prepare_fault();
                 }
-                let passed = self.pass().await;
-                let broken = self.run.world.lock().broken.first().cloned();
-                if let Some(broken) = broken {
-                    return Err(self.run.story(&broken));
-                }
-                if passes >= least && self.run.has_ended(passed, *end) {
+                let outcome = self.reconcile().await;
+                self.sim.check_violations()?;
+                if passes >= action.min_passes() && self.sim.has_reached(outcome, *expected) {
                     break;
                 }
-                if passes > PASSES {
-                    let what = format!("{what:?} did not end as {end:?}");
-                    return Err(self.run.story(&what));
+                if passes > MAX_PASSES {
+                    let message = format!("{action:?} did not end as {expected:?}");
+                    return Err(self.sim.failure_report(&message));
                 }
             }
         }
@@ -353,133 +386,148 @@ impl RealRun {
 }
 
 /// The server that all concurrent runs share. It stops with the last of them.
-fn server() -> Arc<Real> {
-    static SERVER: Mutex<Weak<Real>> = Mutex::new(Weak::new());
+fn shared_server() -> Arc<RealApiServer> {
+    static SERVER: Mutex<Weak<RealApiServer>> = Mutex::new(Weak::new());
     let mut last = SERVER.lock();
     last.upgrade().unwrap_or_else(|| {
-        let server = Real::start();
+        let server = RealApiServer::start();
         *last = Arc::downgrade(&server);
         server
     })
 }
 
-/// Plays a scenario in its own namespace, with faults from the step `from` on.
-fn live(name: &str, scenario: &Scenario, from: usize) -> RealRun {
-    let server = server();
-    let (life, played) = runtime().block_on(async {
-        let mut life = RealRun::new(&server, from);
-        let played = life.play(scenario).await;
-        (life, played)
+/// Plays a scenario in its own namespace.
+fn play_on_real_server(
+    name: &str,
+    scenario: &Scenario,
+    first_faulty_step: usize,
+) -> RealSimulation {
+    let server = shared_server();
+    let (real_sim, result) = runtime().block_on(async {
+        let mut real_sim = RealSimulation::new(&server, first_faulty_step);
+        let result = real_sim.try_play(scenario).await;
+        (real_sim, result)
     });
-    played.unwrap_or_else(|story| panic!("{name} at a real API server: {story}"));
-    let differences = std::mem::take(&mut life.both.compared.lock().differences);
+    result.unwrap_or_else(|report| panic!("{name} at a real API server: {report}"));
+    let differences = std::mem::take(&mut real_sim.tee.comparisons.lock().differences);
     assert!(differences.is_empty(), "{name}: {differences:#?}");
-    life
+    real_sim
 }
 
 /// The totals of all runs with faults.
 struct Total {
-    lives: usize,
+    runs: usize,
     faults: usize,
-    answers: usize,
+    responses: usize,
     /// The sum of their durations.
-    took: Duration,
+    duration: Duration,
 }
 
 /// Plays a scenario of the fault matrix on the real server. Prints the totals so far.
-pub fn play_with_faults(name: &str, scenario: &Scenario, from: usize) {
+pub fn play_with_faults(name: &str, scenario: &Scenario, first_faulty_step: usize) {
     static TOTAL: Mutex<Total> = Mutex::new(Total {
-        lives: 0,
+        runs: 0,
         faults: 0,
-        answers: 0,
-        took: Duration::ZERO,
+        responses: 0,
+        duration: Duration::ZERO,
     });
-    let began = Instant::now();
-    let life = live(name, scenario, from);
+    let started_at = Instant::now();
+    let real_sim = play_on_real_server(name, scenario, first_faulty_step);
     let mut total = TOTAL.lock();
-    total.lives += 1;
-    total.faults += life.faults;
-    total.answers += life.both.compared.lock().answers;
-    total.took += began.elapsed();
+    total.runs += 1;
+    total.faults += real_sim.faults;
+    total.responses += real_sim.tee.comparisons.lock().responses;
+    total.duration += started_at.elapsed();
     println!(
-        "{name}: at a real API server so far {} lives with {} faults, {} answers compared, {} s",
-        total.lives,
+        "{name}: at a real API server so far {} runs with {} faults, {} responses compared, {} s",
+        total.runs,
         total.faults,
-        total.answers,
-        total.took.as_secs()
+        total.responses,
+        total.duration.as_secs()
     );
 }
 
 #[test]
 #[ignore = "needs a kube-apiserver for a minute: make full SHARD=model-api-server"]
-fn the_model_answers_as_a_real_api_server() {
-    for scenario in rights::lives() {
-        let life = live("all requests", &scenario, scenario.len());
-        let mut used = life.both.api.0.lock().used.clone();
+fn model_api_matches_real_api_server() {
+    for scenario in rights::scenarios_with_all_requests() {
+        let real_sim = play_on_real_server("all requests", &scenario, scenario.len());
+        let mut used = real_sim.tee.api.0.lock().used_permissions.clone();
         used.retain(|(_, resource, _)| resource != "pods/eviction");
-        let compared = life.both.compared.lock();
-        assert_eq!(compared.kinds, used);
-        let answers = compared.answers;
-        println!("{answers} answers to {} kinds of requests", used.len());
+        let comparisons = real_sim.tee.comparisons.lock();
+        assert_eq!(comparisons.kinds, used);
+        let responses = comparisons.responses;
+        println!("{responses} responses to {} kinds of requests", used.len());
     }
 }
 
-/// A sample of the fault matrix that covers most of the operator's steps.
-fn sample() -> Vec<(&'static str, usize, Scenario)> {
-    let mut secure = sized(3);
-    secure.tls.enabled = Some(true);
+/// A sample of the fault matrix that covers most of the operator's steps: name, first step with faults, scenario.
+fn sample_scenarios() -> Vec<(&'static str, usize, Scenario)> {
+    let mut tls_spec = cluster_spec(3);
+    tls_spec.tls.enabled = Some(true);
     vec![
         (
             "grow, lose all pods, shrink",
             0,
             vec![
-                created(1),
-                (Do::Spec(replicas(3)), End::Ready),
-                (Do::DeleteAllPods, End::Ready),
-                (Do::Spec(replicas(1)), End::Ready),
+                create_cluster(1),
+                (Action::ScaleTo(3), Expect::Ready),
+                (Action::DeleteAllPods, Expect::Ready),
+                (Action::ScaleTo(1), Expect::Ready),
             ],
         ),
         (
             "TLS, a setting, a disk lost",
             0,
             vec![
-                (Do::Create(secure), End::Ready),
+                (Action::CreateCluster(tls_spec), Expect::Ready),
                 (
-                    Do::Spec(|spec| spec.etcd.log_level = LogLevel::Debug),
-                    End::Ready,
+                    Action::EditSpec(|spec| spec.etcd.log_level = LogLevel::Debug),
+                    Expect::Ready,
                 ),
-                (Do::DeleteClaim("db-1"), End::Any),
-                (Do::DeletePod("db-1-0"), End::Any),
-                (Do::Passes(20), End::Ready),
+                (Action::DeletePvc("db-1"), Expect::Anything),
+                (Action::DeletePod("db-1-0"), Expect::Anything),
+                (Action::Reconcile(20), Expect::Ready),
             ],
         ),
         (
-            "status wiped, hibernated, taken over",
+            "status wiped, hibernated, adopted",
             1,
             vec![
-                created(3),
-                (Do::WipeStatus, End::Ready),
-                (Do::Spec(|spec| spec.hibernated = true), End::Asleep),
-                (Do::Spec(|spec| spec.hibernated = false), End::Ready),
-                (Do::Delete, End::Gone),
-                (Do::Create(sized(3)), End::Stalled("AdoptionRequired")),
-                (Do::Hand(ADOPT), End::Ready),
+                create_cluster(3),
+                (Action::WipeStatus, Expect::Ready),
+                (
+                    Action::EditSpec(|spec| spec.hibernated = true),
+                    Expect::Hibernated,
+                ),
+                (
+                    Action::EditSpec(|spec| spec.hibernated = false),
+                    Expect::Ready,
+                ),
+                (Action::DeleteCluster, Expect::NoCluster),
+                (
+                    Action::CreateCluster(cluster_spec(3)),
+                    Expect::Stalled("AdoptionRequired"),
+                ),
+                (Action::Mutate(adopt_old_pvcs), Expect::Ready),
             ],
         ),
     ]
 }
 
 #[test]
-fn faults_do_no_harm_at_a_real_api_server() {
-    let lives = match *FAULT_COVERAGE {
-        FaultCoverage::Least => 0,
+fn faults_converge_on_real_api_server() {
+    let runs = match *FAULT_COVERAGE {
+        FaultCoverage::None => 0,
         FaultCoverage::Sample => 1,
         // Each run begins with a different kind of fault.
-        FaultCoverage::Most => FATES.len(),
+        FaultCoverage::All => FAULT_KINDS.len(),
     };
     thread::scope(|scope| {
-        for (name, from, scenario) in sample() {
-            scope.spawn(move || (0..lives).for_each(|_| play_with_faults(name, &scenario, from)));
+        for (name, first_faulty_step, scenario) in sample_scenarios() {
+            scope.spawn(move || {
+                (0..runs).for_each(|_| play_with_faults(name, &scenario, first_faulty_step))
+            });
         }
     });
 }

@@ -1,114 +1,120 @@
 //! Members that fail in various ways are replaced, without affecting the others.
 
 use crds::{
-    EtcdClusterSpec,
     cluster::{ExtraArg, RepairMode},
     status::condition,
 };
+use planner::plan::plan;
 use serde_json::json;
 
 use crate::model::{
-    Do, End, Faults, NAME, Run, Scenario, created,
-    edited::CLOSED,
-    from, moments, plan, play, play_to_end, play_with_faults, runtime, sized, some,
-    world::{NAMESPACE, World, text},
+    edited_objects::RESTRICT_CLIENTS,
+    faults::{Faults, play_with_faults, sample_of},
+    scenario::{Action, Expect, Scenario, SpecEdit, cluster_spec, create_cluster},
+    simulation::{Simulation, final_members, play_to_end, runtime, try_play},
+    world::{World, string_of},
 };
-
-/// Plays a scenario and returns the final members.
-fn members(scenario: &Scenario) -> Vec<String> {
-    play_to_end(scenario).world.lock().names()
-}
 
 /// Plays a scenario and returns the reasons of its events.
 fn event_reasons(scenario: &Scenario) -> Vec<String> {
     let events = play_to_end(scenario).world.lock().store.all("events");
-    let reasons = events.iter().map(|event| text(&event["reason"]));
-    reasons.collect()
+    events
+        .iter()
+        .map(|event| string_of(&event["reason"]))
+        .collect()
 }
 
 #[test]
 fn a_member_that_lost_its_disk_is_replaced() {
-    for (what, lost) in [
-        (Do::EmptyDisk("db-1"), "db-1"),
-        (Do::EmptyDisk("db-0"), "db-0"),
-        (Do::DeleteClaim("db-0"), "db-0"),
-        (Do::DeleteClaim("db-2"), "db-2"),
+    for (loss, lost_member) in [
+        (Action::WipeDisk("db-1"), "db-1"),
+        (Action::WipeDisk("db-0"), "db-0"),
+        (Action::DeletePvc("db-0"), "db-0"),
+        (Action::DeletePvc("db-2"), "db-2"),
     ] {
         let scenario = vec![
-            created(3),
-            (what, End::Any),
-            (Do::DeleteAllPods, End::Any),
-            (Do::Passes(10), End::Ready),
+            create_cluster(3),
+            (loss, Expect::Anything),
+            (Action::DeleteAllPods, Expect::Anything),
+            (Action::Reconcile(10), Expect::Ready),
         ];
-        let left = members(&scenario);
-        assert!(left.len() == 3 && !left.contains(&lost.to_owned()));
-        play_with_faults("disk lost", &scenario, some(1));
+        let remaining = final_members(&scenario);
+        assert!(remaining.len() == 3 && !remaining.contains(&lost_member.to_owned()));
+        play_with_faults("disk lost", &scenario, Faults::sparse_from_step(1));
     }
 }
 
 #[test]
-fn of_five_two_may_lose_their_disks() {
+fn two_of_five_lost_disks_are_replaced() {
     let scenario = vec![
-        created(5),
-        (Do::EmptyDisk("db-1"), End::Any),
-        (Do::DeleteClaim("db-3"), End::Any),
-        (Do::DeleteAllPods, End::Any),
-        (Do::Passes(10), End::Ready),
+        create_cluster(5),
+        (Action::WipeDisk("db-1"), Expect::Anything),
+        (Action::DeletePvc("db-3"), Expect::Anything),
+        (Action::DeleteAllPods, Expect::Anything),
+        (Action::Reconcile(10), Expect::Ready),
     ];
-    let left = members(&scenario);
+    let remaining = final_members(&scenario);
     assert_eq!(
-        (left.len(), &left[..3]),
+        (remaining.len(), &remaining[..3]),
         (5, &["db-0", "db-2", "db-4"].map(String::from)[..])
     );
-    play_with_faults("two disks lost", &scenario, some(1));
+    play_with_faults("two disks lost", &scenario, Faults::sparse_from_step(1));
 }
 
 #[test]
-fn a_serving_member_whose_pvc_is_deleted_stays_until_its_successor_votes() {
+fn member_with_deleted_pvc_awaits_its_successor() {
     for size in [1, 3] {
         let scenario = vec![
-            created(size),
-            (Do::DeleteClaim("db-0"), End::Any),
-            (Do::Passes(10), End::Ready),
+            create_cluster(size),
+            (Action::DeletePvc("db-0"), Expect::Anything),
+            (Action::Reconcile(10), Expect::Ready),
         ];
-        assert!(!members(&scenario).contains(&"db-0".to_owned()));
-        play_with_faults("claim deleted under a member", &scenario, from(1));
+        assert!(!final_members(&scenario).contains(&"db-0".to_owned()));
+        play_with_faults(
+            "PVC of a serving member deleted",
+            &scenario,
+            Faults::from_step(1),
+        );
     }
 }
 
 #[test]
-fn the_deleted_statefulset_of_a_leaving_voter_is_recreated() {
-    let larger: fn(&mut EtcdClusterSpec) = |spec| spec.storage.size.0 = "16Gi".into();
-    for passes in moments(60, 4) {
+fn statefulset_of_leaving_voter_is_recreated() {
+    let grow_storage: SpecEdit = |spec| spec.storage.size.0 = "16Gi".into();
+    for passes in sample_of((1..60).step_by(4)) {
         let scenario = vec![
-            created(1),
-            (Do::Spec(larger), End::Any),
-            (Do::Passes(passes), End::Any),
-            (Do::DeleteSet("db-0"), End::Ready),
+            create_cluster(1),
+            (Action::EditSpec(grow_storage), Expect::Anything),
+            (Action::Reconcile(passes), Expect::Anything),
+            (Action::DeleteStatefulSet("db-0"), Expect::Ready),
         ];
-        play(&scenario, plan).unwrap_or_else(|story| panic!("after {passes} passes: {story}"));
+        try_play(&scenario, plan)
+            .unwrap_or_else(|report| panic!("after {passes} passes: {report}"));
     }
 }
 
 #[test]
-fn a_member_on_a_dead_node_is_replaced_and_no_pod_deleted_by_force() {
+fn member_on_dead_node_is_replaced() {
     for size in [3, 5] {
         let mut scenario = vec![
-            created(size),
-            (Do::Hand(|world| world.fail_node("db-1-0")), End::Any),
-            (Do::Passes(100), End::Any),
+            create_cluster(size),
+            (
+                Action::Mutate(|world| world.fail_node_of("db-1-0")),
+                Expect::Anything,
+            ),
+            (Action::Reconcile(100), Expect::Anything),
         ];
         // It is not replaced before the timeout, because it may return.
-        assert!(members(&scenario).contains(&"db-1".to_owned()));
-        scenario.push((Do::Passes(10), End::Ready));
-        assert!(!members(&scenario).contains(&"db-1".to_owned()));
+        assert!(final_members(&scenario).contains(&"db-1".to_owned()));
+        scenario.push((Action::Reconcile(10), Expect::Ready));
+        assert!(!final_members(&scenario).contains(&"db-1".to_owned()));
         // It returns, and finds that it was removed.
-        scenario.push((Do::Hand(World::return_nodes), End::Ready));
-        scenario.push((Do::Passes(10), End::Ready));
+        scenario.push((Action::Mutate(World::restore_nodes), Expect::Ready));
+        scenario.push((Action::Reconcile(10), Expect::Ready));
         let faults = Faults {
-            from: 3,
-            changes: 2,
-            calls: 401,
+            first_step: 3,
+            every_nth_write: 2,
+            every_nth_call: 401,
         };
         play_with_faults("node dead", &scenario, faults);
     }
@@ -117,502 +123,610 @@ fn a_member_on_a_dead_node_is_replaced_and_no_pod_deleted_by_force() {
 #[test]
 fn a_member_that_returns_in_time_stays() {
     let scenario = vec![
-        created(3),
-        (Do::Hand(|world| world.fail_node("db-1-0")), End::Any),
-        (Do::Passes(110), End::Any),
-        (Do::Hand(World::return_nodes), End::Ready),
-        (Do::Passes(140), End::Ready),
+        create_cluster(3),
+        (
+            Action::Mutate(|world| world.fail_node_of("db-1-0")),
+            Expect::Anything,
+        ),
+        (Action::Reconcile(110), Expect::Anything),
+        (Action::Mutate(World::restore_nodes), Expect::Ready),
+        (Action::Reconcile(140), Expect::Ready),
     ];
-    assert_eq!(members(&scenario), ["db-0", "db-1", "db-2"]);
+    assert_eq!(final_members(&scenario), ["db-0", "db-1", "db-2"]);
+
     // It may return at any point of the replacement.
     for passes in (112..170).step_by(3) {
         let scenario = vec![
-            created(3),
-            (Do::Hand(|world| world.fail_node("db-1-0")), End::Any),
-            (Do::Passes(passes), End::Any),
-            (Do::Hand(World::return_nodes), End::Ready),
-            (Do::Passes(10), End::Ready),
+            create_cluster(3),
+            (
+                Action::Mutate(|world| world.fail_node_of("db-1-0")),
+                Expect::Anything,
+            ),
+            (Action::Reconcile(passes), Expect::Anything),
+            (Action::Mutate(World::restore_nodes), Expect::Ready),
+            (Action::Reconcile(10), Expect::Ready),
         ];
-        play(&scenario, plan).unwrap_or_else(|story| panic!("after {passes} passes: {story}"));
+        try_play(&scenario, plan)
+            .unwrap_or_else(|report| panic!("after {passes} passes: {report}"));
     }
 }
 
 #[test]
-fn no_member_is_removed_while_its_successor_is_unschedulable() {
-    let mut spec = sized(3);
+fn unschedulable_successor_blocks_removal() {
+    let mut spec = cluster_spec(3);
     spec.repair.unreachable_timeout = "1m".into();
     let mut scenario = vec![
-        (Do::Create(spec), End::Ready),
+        (Action::CreateCluster(spec), Expect::Ready),
         (
-            Do::Hand(|world| {
-                for node in 0..7 {
-                    world.cordon(&format!("node-{node}"), true);
-                }
-                world.fail_node("db-1-0");
+            Action::Mutate(|world| {
+                world.cordon_all();
+                world.fail_node_of("db-1-0");
             }),
-            End::Any,
+            Expect::Anything,
         ),
-        (Do::Passes(200), End::Any),
+        (Action::Reconcile(200), Expect::Anything),
     ];
-    assert_eq!(members(&scenario), ["db-0", "db-1", "db-2"]);
-    scenario.push((Do::Hand(|world| world.cordon("node-5", false)), End::Ready));
-    assert_eq!(members(&scenario), ["db-0", "db-2", "db-3"]);
+    assert_eq!(final_members(&scenario), ["db-0", "db-1", "db-2"]);
+    scenario.push((
+        Action::Mutate(|world| world.cordon("node-5", false)),
+        Expect::Ready,
+    ));
+    assert_eq!(final_members(&scenario), ["db-0", "db-2", "db-3"]);
 }
 
 #[test]
-fn a_member_with_a_local_volume_is_replaced_if_its_node_is_deleted_but_not_if_drained() {
-    let local = || (Do::Hand(World::keep_disks_on_nodes), End::Any);
+fn local_volume_member_is_replaced_unless_drained() {
+    let local_volumes = || (Action::Mutate(World::use_local_volumes), Expect::Anything);
     let scenario = vec![
-        created(3),
-        local(),
-        (Do::Hand(|world| world.lose_node("db-2-0")), End::Any),
-        (Do::Passes(10), End::Ready),
+        create_cluster(3),
+        local_volumes(),
+        (
+            Action::Mutate(|world| world.delete_node_of("db-2-0")),
+            Expect::Anything,
+        ),
+        (Action::Reconcile(10), Expect::Ready),
     ];
-    assert_eq!(members(&scenario), ["db-0", "db-1", "db-3"]);
-    play_with_faults("node gone", &scenario, some(2));
+    assert_eq!(final_members(&scenario), ["db-0", "db-1", "db-3"]);
+    play_with_faults("node gone", &scenario, Faults::sparse_from_step(2));
+
     let scenario = vec![
-        created(3),
-        local(),
-        (Do::Cordon("db-2-0"), End::Any),
-        (Do::DeletePod("db-2-0"), End::Any),
-        (Do::Passes(200), End::Any),
+        create_cluster(3),
+        local_volumes(),
+        (Action::CordonNodeOf("db-2-0"), Expect::Anything),
+        (Action::DeletePod("db-2-0"), Expect::Anything),
+        (Action::Reconcile(200), Expect::Anything),
     ];
-    assert_eq!(members(&scenario), ["db-0", "db-1", "db-2"]);
+    assert_eq!(final_members(&scenario), ["db-0", "db-1", "db-2"]);
 }
 
 /// The member has been down since a long drain, but the timeout counts only from the failure of its node.
 #[test]
-fn a_drained_member_is_not_replaced_as_soon_as_its_node_reboots() {
+fn reboot_after_drain_restarts_the_timeout() {
     let scenario = vec![
-        created(3),
-        (Do::Hand(World::keep_disks_on_nodes), End::Any),
-        (Do::Cordon("db-2-0"), End::Any),
-        (Do::DeletePod("db-2-0"), End::Any),
-        (Do::Passes(200), End::Any),
-        (Do::Hand(World::restart_cordoned), End::Any),
-        (Do::Passes(100), End::Any),
-        (Do::Hand(World::return_nodes), End::Any),
-        (Do::Hand(World::uncordon_all), End::Ready),
+        create_cluster(3),
+        (Action::Mutate(World::use_local_volumes), Expect::Anything),
+        (Action::CordonNodeOf("db-2-0"), Expect::Anything),
+        (Action::DeletePod("db-2-0"), Expect::Anything),
+        (Action::Reconcile(200), Expect::Anything),
+        (
+            Action::Mutate(World::power_off_cordoned_nodes),
+            Expect::Anything,
+        ),
+        (Action::Reconcile(100), Expect::Anything),
+        (Action::Mutate(World::restore_nodes), Expect::Anything),
+        (Action::Mutate(World::uncordon_all), Expect::Ready),
     ];
-    assert_eq!(members(&scenario), ["db-0", "db-1", "db-2"]);
+    assert_eq!(final_members(&scenario), ["db-0", "db-1", "db-2"]);
+
     // It is replaced if the node stays down too long.
     let mut scenario = scenario[..7].to_vec();
-    scenario.push((Do::Passes(60), End::Ready));
-    assert_eq!(members(&scenario), ["db-0", "db-1", "db-3"]);
+    scenario.push((Action::Reconcile(60), Expect::Ready));
+    assert_eq!(final_members(&scenario), ["db-0", "db-1", "db-3"]);
 }
 
 #[test]
 fn a_member_whose_pvc_is_lost_is_replaced() {
     let scenario = vec![
-        created(3),
-        (Do::Hand(|world| world.lose_disk("db-1")), End::Any),
-        (Do::DeletePod("db-1-0"), End::Any),
-        (Do::Passes(10), End::Ready),
+        create_cluster(3),
+        (
+            Action::Mutate(|world| world.mark_pvc_lost("db-1")),
+            Expect::Anything,
+        ),
+        (Action::DeletePod("db-1-0"), Expect::Anything),
+        (Action::Reconcile(10), Expect::Ready),
     ];
-    assert!(!members(&scenario).contains(&"db-1".to_owned()));
-    play_with_faults("what is behind a claim lost", &scenario, some(1));
+    assert!(!final_members(&scenario).contains(&"db-1".to_owned()));
+    play_with_faults("PVC lost", &scenario, Faults::sparse_from_step(1));
 }
 
 #[test]
-fn a_member_whose_volume_cannot_be_attached_is_replaced_after_a_while() {
-    let detach: fn(&mut World) = |world| _ = world.detached.insert("db-1".to_owned());
+fn unattachable_volume_is_replaced_after_timeout() {
+    let detach: fn(&mut World) = |world| _ = world.unattachable.insert("db-1".to_owned());
     let mut scenario = vec![
-        created(3),
-        (Do::Hand(detach), End::Any),
-        (Do::DeletePod("db-1-0"), End::Any),
-        (Do::Passes(100), End::Any),
+        create_cluster(3),
+        (Action::Mutate(detach), Expect::Anything),
+        (Action::DeletePod("db-1-0"), Expect::Anything),
+        (Action::Reconcile(100), Expect::Anything),
     ];
-    assert_eq!(members(&scenario), ["db-0", "db-1", "db-2"]);
-    scenario.push((Do::Passes(40), End::Ready));
-    assert_eq!(members(&scenario), ["db-0", "db-2", "db-3"]);
+    assert_eq!(final_members(&scenario), ["db-0", "db-1", "db-2"]);
+    scenario.push((Action::Reconcile(40), Expect::Ready));
+    assert_eq!(final_members(&scenario), ["db-0", "db-2", "db-3"]);
 }
 
 #[test]
-fn what_the_api_server_refuses_for_good_holds_up_no_repair() {
-    let refuse: fn(&mut World) = |world| {
-        world.refuses = Some(|resource, _| resource == "networkpolicies");
+fn refused_network_policy_blocks_no_repair() {
+    let refuse_policies: fn(&mut World) = |world| {
+        world.refuses_request = Some(|resource, _| resource == "networkpolicies");
     };
     let mut scenario = vec![
-        created(3),
-        (Do::Hand(refuse), End::Ready),
-        (Do::Spec(CLOSED), End::Stalled("RequestRefused")),
-        (Do::EmptyDisk("db-1"), End::Any),
-        (Do::DeletePod("db-1-0"), End::Any),
-        (Do::Passes(100), End::Stalled("RequestRefused")),
+        create_cluster(3),
+        (Action::Mutate(refuse_policies), Expect::Ready),
+        (
+            Action::EditSpec(RESTRICT_CLIENTS),
+            Expect::Stalled("RequestRefused"),
+        ),
+        (Action::WipeDisk("db-1"), Expect::Anything),
+        (Action::DeletePod("db-1-0"), Expect::Anything),
+        (Action::Reconcile(100), Expect::Stalled("RequestRefused")),
     ];
-    assert_eq!(members(&scenario), ["db-0", "db-2", "db-3"]);
+    assert_eq!(final_members(&scenario), ["db-0", "db-2", "db-3"]);
     // The operator retries automatically.
-    scenario.push((Do::Hand(|world| world.refuses = None), End::Ready));
-    play_with_faults("a policy refused", &scenario, some(2));
+    scenario.push((
+        Action::Mutate(|world| world.refuses_request = None),
+        Expect::Ready,
+    ));
+    play_with_faults("a policy refused", &scenario, Faults::sparse_from_step(2));
 }
 
 /// Neither an invalid pod template nor a deleted StatefulSet keeps the operator from managing the other members.
 #[test]
-fn what_is_refused_of_one_member_holds_up_no_other() {
-    let labelled: fn(&mut EtcdClusterSpec) = |spec| {
+fn refused_statefulset_blocks_no_other_member() {
+    let add_refused_label: SpecEdit = |spec| {
         spec.pod.labels.insert("team".into(), "refused".into());
     };
-    let refuse: fn(&mut World) = |world| {
-        world.refuses = Some(|resource, body| {
+    let refuse_label: fn(&mut World) = |world| {
+        world.refuses_request = Some(|resource, body| {
             resource == "statefulsets"
                 && body["spec"]["template"]["metadata"]["labels"]["team"] == "refused"
         });
     };
-    let refuse_all: fn(&mut World) =
-        |world| world.refuses = Some(|resource, _| resource == "statefulsets");
-    let freeze: fn(&mut World) = |world| _ = world.frozen.insert("db-1".to_owned());
-    let invalid = vec![
-        (Do::Hand(refuse), End::Any),
-        (Do::Hand(freeze), End::Any),
-        (Do::DeletePod("db-1-0"), End::Any),
-        (Do::Spec(labelled), End::Stalled("RequestRefused")),
+    let refuse_statefulsets: fn(&mut World) =
+        |world| world.refuses_request = Some(|resource, _| resource == "statefulsets");
+    let block_start: fn(&mut World) = |world| world.block_pod_start("db-1");
+
+    let invalid_template = vec![
+        (Action::Mutate(refuse_label), Expect::Anything),
+        (Action::Mutate(block_start), Expect::Anything),
+        (Action::DeletePod("db-1-0"), Expect::Anything),
+        (
+            Action::EditSpec(add_refused_label),
+            Expect::Stalled("RequestRefused"),
+        ),
     ];
-    let deleted = vec![
-        (Do::Hand(refuse_all), End::Any),
-        (Do::DeleteSet("db-1"), End::Stalled("RequestRefused")),
+    let deleted_statefulset = vec![
+        (Action::Mutate(refuse_statefulsets), Expect::Anything),
+        (
+            Action::DeleteStatefulSet("db-1"),
+            Expect::Stalled("RequestRefused"),
+        ),
     ];
-    for happens in [invalid, deleted] {
-        let mut scenario = vec![created(5)];
-        scenario.extend(happens);
+
+    for steps in [invalid_template, deleted_statefulset] {
+        let mut scenario = vec![create_cluster(5)];
+        scenario.extend(steps);
         scenario.push((
-            Do::Hand(|world| world.space("db-0").0.fill(100, 950)),
-            End::Any,
+            Action::Mutate(World::fill_quota_with_history),
+            Expect::Anything,
         ));
-        scenario.push((Do::Passes(60), End::Stalled("RequestRefused")));
+        scenario.push((Action::Reconcile(60), Expect::Stalled("RequestRefused")));
+
         runtime().block_on(async {
-            let mut run = Run::new(plan);
-            run.live(&scenario).await;
-            let alarms = run.world.lock().space("db-0").0.alarms.len();
-            assert_eq!(alarms, 0, "{}", run.story("the alarm stands"));
-            run.world.lock().refuses = None;
-            run.world.lock().frozen.clear();
-            run.live(&vec![(Do::Passes(2), End::Ready)]).await;
+            let mut sim = Simulation::new(plan);
+            sim.play(&scenario).await;
+            let alarms = sim.world.lock().alarm_count();
+            assert_eq!(
+                alarms,
+                0,
+                "{}",
+                sim.failure_report("the alarm was not disarmed")
+            );
+            sim.world.lock().refuses_request = None;
+            sim.world.lock().unblock_pod_starts();
+            sim.play(&vec![(Action::Reconcile(2), Expect::Ready)]).await;
         });
     }
 }
 
 #[test]
-fn a_flag_that_no_server_knows_holds_up_no_repair() {
-    let wrong: fn(&mut EtcdClusterSpec) = |spec| {
+fn unknown_flag_blocks_no_repair() {
+    let add_unknown_flag: SpecEdit = |spec| {
         spec.etcd.extra_args = vec![ExtraArg {
             name: "frobnicate".into(),
             value: "yes".into(),
         }];
     };
-    let stalled = || End::Stalled("InvalidExtraArgs");
+    let stalled = || Expect::Stalled("InvalidExtraArgs");
     let mut scenario = vec![
-        created(5),
-        (Do::Spec(wrong), stalled()),
+        create_cluster(5),
+        (Action::EditSpec(add_unknown_flag), stalled()),
         (
-            Do::Hand(|world| world.space("db-0").0.fill(100, 950)),
-            End::Any,
+            Action::Mutate(World::fill_quota_with_history),
+            Expect::Anything,
         ),
-        (Do::Passes(60), stalled()),
-        (Do::EmptyDisk("db-3"), End::Any),
-        (Do::DeletePod("db-3-0"), End::Any),
-        (Do::Passes(100), stalled()),
+        (Action::Reconcile(60), stalled()),
+        (Action::WipeDisk("db-3"), Expect::Anything),
+        (Action::DeletePod("db-3-0"), Expect::Anything),
+        (Action::Reconcile(100), stalled()),
     ];
-    let run = play_to_end(&scenario);
-    assert_eq!(run.world.lock().names(), ["db-0", "db-1", "db-2", "db-4"]);
-    assert!(run.world.lock().space("db-0").0.alarms.is_empty());
-    scenario.push((Do::Spec(|spec| spec.etcd.extra_args.clear()), End::Ready));
-    assert_eq!(play_to_end(&scenario).world.lock().counts(), (5, 0));
+    let sim = play_to_end(&scenario);
+    assert_eq!(
+        sim.world.lock().member_names(),
+        ["db-0", "db-1", "db-2", "db-4"]
+    );
+    assert_eq!(sim.world.lock().alarm_count(), 0);
+    scenario.push((
+        Action::EditSpec(|spec| spec.etcd.extra_args.clear()),
+        Expect::Ready,
+    ));
+    assert_eq!(
+        play_to_end(&scenario).world.lock().voters_and_learners(),
+        (5, 0)
+    );
 }
 
 #[test]
-fn a_drain_moves_leadership_first_and_a_second_eviction_is_blocked() {
+fn drain_moves_leadership_and_blocks_second_eviction() {
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        run.play(&vec![
-            created(3),
-            (Do::Hand(World::keep_disks_on_nodes), End::Any),
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![
+            create_cluster(3),
+            (Action::Mutate(World::use_local_volumes), Expect::Anything),
         ])
-        .await
-        .unwrap();
-        let leader = run.world.lock().leader_name();
+        .await;
+
+        let leader = sim.world.lock().leader_name();
         let pod = format!("{leader}-0");
-        run.world.lock().cordon_node_of(&pod);
+        sim.world.lock().cordon_node_of(&pod);
         for _ in 0..6 {
-            run.pass().await;
+            sim.reconcile().await;
         }
-        let next = run.world.lock().leader_name();
-        assert_ne!(leader, next, "{}", run.story("it leads on"));
-        assert!(run.world.lock().drain(&pod));
-        for _ in 0..20 {
-            run.pass().await;
-        }
-        assert_eq!(run.world.lock().leader_name(), next);
-        assert!(
-            !run.world.lock().drain(&format!("{next}-0")),
-            "a second one"
+        let new_leader = sim.world.lock().leader_name();
+        assert_ne!(
+            leader,
+            new_leader,
+            "{}",
+            sim.failure_report("the leader on the cordoned node still leads")
         );
-        run.world.lock().uncordon_all();
-        run.play(&vec![(Do::Passes(10), End::Ready)]).await.unwrap();
-        assert!(run.world.lock().drain(&format!("{next}-0")));
+
+        assert!(sim.world.lock().try_evict(&pod));
+        for _ in 0..20 {
+            sim.reconcile().await;
+        }
+        assert_eq!(sim.world.lock().leader_name(), new_leader);
+        assert!(
+            !sim.world.lock().try_evict(&format!("{new_leader}-0")),
+            "a second eviction was allowed"
+        );
+
+        sim.world.lock().uncordon_all();
+        sim.play(&vec![(Action::Reconcile(10), Expect::Ready)])
+            .await;
+        assert!(sim.world.lock().try_evict(&format!("{new_leader}-0")));
     });
+
     let scenario = vec![
-        created(5),
-        (Do::Cordon("db-0-0"), End::Any),
-        (Do::Passes(10), End::Ready),
+        create_cluster(5),
+        (Action::CordonNodeOf("db-0-0"), Expect::Anything),
+        (Action::Reconcile(10), Expect::Ready),
     ];
-    play_with_faults("node cordoned", &scenario, from(1));
+    play_with_faults("node cordoned", &scenario, Faults::from_step(1));
 }
 
 #[test]
 fn a_member_named_in_the_annotation_is_replaced_once() {
     for size in [1, 3, 5] {
         let scenario = vec![
-            created(size),
-            (Do::Hand(|world| ask(world, "db-0")), End::Any),
-            (Do::Passes(40), End::Ready),
+            create_cluster(size),
+            (
+                Action::Mutate(|world| request_replacement(world, "db-0")),
+                Expect::Anything,
+            ),
+            (Action::Reconcile(40), Expect::Ready),
         ];
-        let left = members(&scenario);
-        assert!(!left.contains(&"db-0".to_owned()), "{left:?}");
-        assert!(left.contains(&format!("db-{size}")), "{left:?}");
-        play_with_faults("replaced by hand", &scenario, some(1));
+        let remaining = final_members(&scenario);
+        assert!(!remaining.contains(&"db-0".to_owned()), "{remaining:?}");
+        assert!(remaining.contains(&format!("db-{size}")), "{remaining:?}");
+        play_with_faults("replaced by hand", &scenario, Faults::sparse_from_step(1));
     }
 }
 
 #[test]
 fn manual_repair_replaces_a_member_only_on_request() {
-    let mut spec = sized(3);
+    let mut spec = cluster_spec(3);
     spec.repair.mode = RepairMode::Manual;
     let mut scenario = vec![
-        (Do::Create(spec), End::Ready),
-        (Do::EmptyDisk("db-1"), End::Any),
-        (Do::DeletePod("db-1-0"), End::Stalled("DataLost")),
-        (Do::Passes(100), End::Stalled("DataLost")),
+        (Action::CreateCluster(spec), Expect::Ready),
+        (Action::WipeDisk("db-1"), Expect::Anything),
+        (Action::DeletePod("db-1-0"), Expect::Stalled("DataLost")),
+        (Action::Reconcile(100), Expect::Stalled("DataLost")),
     ];
-    assert_eq!(members(&scenario), ["db-0", "db-1", "db-2"]);
-    scenario.push((Do::Hand(|world| ask(world, "db-1")), End::Ready));
-    assert_eq!(members(&scenario), ["db-0", "db-2", "db-3"]);
+    assert_eq!(final_members(&scenario), ["db-0", "db-1", "db-2"]);
+    scenario.push((
+        Action::Mutate(|world| request_replacement(world, "db-1")),
+        Expect::Ready,
+    ));
+    assert_eq!(final_members(&scenario), ["db-0", "db-2", "db-3"]);
 }
 
 /// Five members keep a quorum without two. A third failure would lose it.
 #[test]
 fn a_deferred_replacement_blocks_no_other() {
-    let lose = |member, pod| {
-        let lose = [
-            (Do::EmptyDisk(member), End::Any),
-            (Do::DeletePod(pod), End::Any),
-        ];
-        lose.into_iter()
+    let lose_disk = |member, pod| {
+        [
+            (Action::WipeDisk(member), Expect::Anything),
+            (Action::DeletePod(pod), Expect::Anything),
+        ]
     };
+
     // The operator waits a day for the volume to be restored.
-    let mut patient = sized(5);
-    patient.repair.disk_grace = "24h".into();
-    let mut scenario = vec![(Do::Create(patient), End::Ready)];
-    scenario.extend(lose("db-1", "db-1-0"));
-    scenario.push((Do::Hand(|world| world.fail_node("db-3-0")), End::Any));
-    scenario.push((Do::Passes(200), End::Any));
-    let run = play_to_end(&scenario);
-    let left = ["db-0", "db-1", "db-2", "db-4", "db-5"];
-    assert_eq!(run.world.lock().names(), left);
-    assert_eq!(run.world.lock().counts(), (5, 0));
-    play_with_faults("one waits, another one is replaced", &scenario, some(3));
+    let mut long_grace = cluster_spec(5);
+    long_grace.repair.disk_grace = "24h".into();
+    let mut scenario = vec![(Action::CreateCluster(long_grace), Expect::Ready)];
+    scenario.extend(lose_disk("db-1", "db-1-0"));
+    scenario.push((
+        Action::Mutate(|world| world.fail_node_of("db-3-0")),
+        Expect::Anything,
+    ));
+    scenario.push((Action::Reconcile(200), Expect::Anything));
+    let sim = play_to_end(&scenario);
+    let remaining = ["db-0", "db-1", "db-2", "db-4", "db-5"];
+    assert_eq!(sim.world.lock().member_names(), remaining);
+    assert_eq!(sim.world.lock().voters_and_learners(), (5, 0));
+    play_with_faults(
+        "one waits, another one is replaced",
+        &scenario,
+        Faults::sparse_from_step(3),
+    );
+
     // The annotation does not name the first failed member, and automatic replacement is off or at its limit.
-    let mut manual = sized(5);
+    let mut manual = cluster_spec(5);
     manual.repair.mode = RepairMode::Manual;
-    let mut few = sized(5);
-    few.repair.max_per_hour = 1;
-    for (spec, before) in [(manual, None), (few, Some(("db-4", "db-4-0")))] {
-        let mut scenario = vec![(Do::Create(spec), End::Ready)];
-        if let Some((member, pod)) = before {
-            scenario.extend(lose(member, pod));
-            scenario.push((Do::Passes(10), End::Ready));
+    let mut one_per_hour = cluster_spec(5);
+    one_per_hour.repair.max_per_hour = 1;
+    for (spec, earlier_loss) in [(manual, None), (one_per_hour, Some(("db-4", "db-4-0")))] {
+        let mut scenario = vec![(Action::CreateCluster(spec), Expect::Ready)];
+        if let Some((member, pod)) = earlier_loss {
+            scenario.extend(lose_disk(member, pod));
+            scenario.push((Action::Reconcile(10), Expect::Ready));
         }
-        scenario.extend(lose("db-1", "db-1-0"));
-        scenario.extend(lose("db-2", "db-2-0"));
-        scenario.push((Do::Hand(|world| ask(world, "db-2")), End::Any));
-        scenario.push((Do::Passes(100), End::Any));
-        let run = play_to_end(&scenario);
-        let names = run.world.lock().names();
+
+        scenario.extend(lose_disk("db-1", "db-1-0"));
+        scenario.extend(lose_disk("db-2", "db-2-0"));
+        scenario.push((
+            Action::Mutate(|world| request_replacement(world, "db-2")),
+            Expect::Anything,
+        ));
+        scenario.push((Action::Reconcile(100), Expect::Anything));
+
+        let sim = play_to_end(&scenario);
+        let names = sim.world.lock().member_names();
         assert!(names.contains(&"db-1".to_owned()), "{names:?}");
         assert!(!names.contains(&"db-2".to_owned()), "{names:?}");
-        assert_eq!(run.world.lock().counts(), (5, 0));
+        assert_eq!(sim.world.lock().voters_and_learners(), (5, 0));
     }
 }
 
 #[test]
-fn only_so_many_are_replaced_within_an_hour() {
-    let mut spec = sized(3);
+fn replacements_per_hour_are_limited() {
+    let mut spec = cluster_spec(3);
     spec.repair.max_per_hour = 1;
     let mut scenario = vec![
-        (Do::Create(spec), End::Ready),
-        (Do::EmptyDisk("db-1"), End::Any),
-        (Do::DeletePod("db-1-0"), End::Any),
-        (Do::Passes(10), End::Ready),
-        (Do::EmptyDisk("db-2"), End::Any),
-        (Do::DeletePod("db-2-0"), End::Any),
-        (Do::Passes(600), End::Any),
+        (Action::CreateCluster(spec), Expect::Ready),
+        (Action::WipeDisk("db-1"), Expect::Anything),
+        (Action::DeletePod("db-1-0"), Expect::Anything),
+        (Action::Reconcile(10), Expect::Ready),
+        (Action::WipeDisk("db-2"), Expect::Anything),
+        (Action::DeletePod("db-2-0"), Expect::Anything),
+        (Action::Reconcile(600), Expect::Anything),
     ];
-    assert_eq!(members(&scenario), ["db-0", "db-2", "db-3"]);
-    scenario.push((Do::Passes(10), End::Ready));
-    assert_eq!(members(&scenario), ["db-0", "db-3", "db-4"]);
+    assert_eq!(final_members(&scenario), ["db-0", "db-2", "db-3"]);
+    scenario.push((Action::Reconcile(10), Expect::Ready));
+    assert_eq!(final_members(&scenario), ["db-0", "db-3", "db-4"]);
 }
 
 #[test]
-fn the_only_member_is_never_replaced_by_an_empty_one() {
-    for (what, reason) in [
-        (Do::EmptyDisk("db-0"), "DataLost"),
-        (Do::DeleteClaim("db-0"), "VolumeLost"),
+fn only_member_is_never_replaced_empty() {
+    for (loss, reason) in [
+        (Action::WipeDisk("db-0"), "DataLost"),
+        (Action::DeletePvc("db-0"), "VolumeLost"),
     ] {
         let scenario = vec![
-            created(1),
-            (what, End::Any),
-            (Do::DeleteAllPods, End::Stalled(reason)),
-            (Do::Hand(|world| ask(world, "db-0")), End::Any),
-            (Do::Passes(100), End::Stalled(reason)),
+            create_cluster(1),
+            (loss, Expect::Anything),
+            (Action::DeleteAllPods, Expect::Stalled(reason)),
+            (
+                Action::Mutate(|world| request_replacement(world, "db-0")),
+                Expect::Anything,
+            ),
+            (Action::Reconcile(100), Expect::Stalled(reason)),
         ];
-        play_with_faults("the only disk lost", &scenario, some(1));
+        play_with_faults("the only disk lost", &scenario, Faults::sparse_from_step(1));
     }
 }
 
 #[test]
-fn a_lost_quorum_is_said_and_nothing_done() {
+fn lost_quorum_is_only_reported() {
     let scenario = vec![
-        created(3),
-        (Do::EmptyDisk("db-0"), End::Any),
-        (Do::EmptyDisk("db-2"), End::Any),
-        (Do::DeleteAllPods, End::Stalled("QuorumLost")),
-        (Do::WipeStatus, End::Stalled("QuorumLost")),
-        (Do::Passes(200), End::Stalled("QuorumLost")),
+        create_cluster(3),
+        (Action::WipeDisk("db-0"), Expect::Anything),
+        (Action::WipeDisk("db-2"), Expect::Anything),
+        (Action::DeleteAllPods, Expect::Stalled("QuorumLost")),
+        (Action::WipeStatus, Expect::Stalled("QuorumLost")),
+        (Action::Reconcile(200), Expect::Stalled("QuorumLost")),
     ];
-    play_with_faults("quorum lost", &scenario, some(1));
+    play_with_faults("quorum lost", &scenario, Faults::sparse_from_step(1));
 }
 
 #[test]
-fn a_quorum_on_dead_nodes_is_reported_at_once_and_comes_back() {
+fn dead_nodes_report_unavailable_until_they_return() {
     let mut scenario = vec![
-        created(3),
+        create_cluster(3),
         (
-            Do::Hand(|world| {
-                world.fail_node("db-0-0");
-                world.fail_node("db-2-0");
+            Action::Mutate(|world| {
+                world.fail_node_of("db-0-0");
+                world.fail_node_of("db-2-0");
             }),
-            End::Any,
+            Expect::Anything,
         ),
-        (Do::Passes(4), End::Any),
+        (Action::Reconcile(4), Expect::Anything),
     ];
+
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        run.live(&scenario).await;
-        let status = run.world.lock().cluster(NAME).unwrap().status.unwrap();
-        let mut conditions = status.conditions.iter();
-        let condition = conditions.find(|condition| condition.type_ == condition::AVAILABLE);
-        let condition = condition.unwrap();
+        let mut sim = Simulation::new(plan);
+        sim.play(&scenario).await;
+        let status = sim.status();
+        let condition = status
+            .conditions
+            .iter()
+            .find(|condition| condition.type_ == condition::AVAILABLE)
+            .unwrap();
         assert_eq!(condition.status, "False");
         for member in ["db-0 is not ready", "db-2 is not ready"] {
             assert!(condition.message.contains(member), "{}", condition.message);
         }
     });
-    scenario.push((Do::Passes(200), End::Any));
-    scenario.push((Do::Hand(World::return_nodes), End::Ready));
-    assert_eq!(members(&scenario), ["db-0", "db-1", "db-2"]);
+
+    scenario.push((Action::Reconcile(200), Expect::Anything));
+    scenario.push((Action::Mutate(World::restore_nodes), Expect::Ready));
+    assert_eq!(final_members(&scenario), ["db-0", "db-1", "db-2"]);
 }
 
 #[test]
-fn a_corrupt_member_is_replaced_and_writes_are_let_in_again() {
+fn corrupt_member_is_replaced_and_alarm_disarmed() {
     for (size, corrupted) in [(3, "db-0"), (3, "db-1"), (5, "db-3")] {
         let corrupt: fn(&mut World) = match corrupted {
             // A corrupt leader raises the alarm for another member.
-            "db-0" => |world| corrupt(world, "db-0", "db-1"),
-            "db-1" => |world| corrupt(world, "db-1", "db-1"),
-            _ => |world| corrupt(world, "db-3", "db-3"),
+            "db-0" => |world| world.corrupt("db-0", "db-1"),
+            "db-1" => |world| world.corrupt("db-1", "db-1"),
+            _ => |world| world.corrupt("db-3", "db-3"),
         };
         let scenario = vec![
-            created(size),
-            (Do::Hand(corrupt), End::Any),
-            (Do::Passes(3), End::Ready),
+            create_cluster(size),
+            (Action::Mutate(corrupt), Expect::Anything),
+            (Action::Reconcile(3), Expect::Ready),
         ];
-        assert!(!members(&scenario).contains(&corrupted.to_owned()));
+        assert!(!final_members(&scenario).contains(&corrupted.to_owned()));
         assert!(!event_reasons(&scenario).contains(&"CorruptUndecided".to_owned()));
-        play_with_faults("corrupt", &scenario, some(1));
+        play_with_faults("corrupt", &scenario, Faults::sparse_from_step(1));
     }
+
     let scenario = vec![
-        created(1),
-        (Do::Hand(|world| corrupt(world, "db-0", "db-0")), End::Any),
-        (Do::Passes(40), End::Stalled("MemberCorrupt")),
+        create_cluster(1),
+        (
+            Action::Mutate(|world| world.corrupt("db-0", "db-0")),
+            Expect::Anything,
+        ),
+        (Action::Reconcile(40), Expect::Stalled("MemberCorrupt")),
     ];
-    play(&scenario, plan).unwrap_or_else(|story| panic!("{story}"));
+    play_to_end(&scenario);
+
     // The hashes have no majority, so a user must decide which members are correct.
     let scenario = vec![
-        created(5),
+        create_cluster(5),
         (
-            Do::Hand(|world| {
-                for wrong in ["db-0", "db-1", "db-2"] {
-                    corrupt(world, wrong, wrong);
+            Action::Mutate(|world| {
+                for member in ["db-0", "db-1", "db-2"] {
+                    world.corrupt(member, member);
                 }
-                let (space, _) = world.space("db-0");
-                space.differ = true;
+                let (databases, _) = world.databases_and_member_id("db-0");
+                databases.has_distinct_corruptions = true;
             }),
-            End::Any,
+            Expect::Anything,
         ),
-        (Do::Passes(40), End::Stalled("CorruptUndecided")),
-        (Do::Hand(|world| ask(world, "db-0,db-1,db-2")), End::Ready),
+        (Action::Reconcile(40), Expect::Stalled("CorruptUndecided")),
+        (
+            Action::Mutate(|world| request_replacement(world, "db-0,db-1,db-2")),
+            Expect::Ready,
+        ),
     ];
-    assert_eq!(members(&scenario), ["db-3", "db-4", "db-5", "db-6", "db-7"]);
+    assert_eq!(
+        final_members(&scenario),
+        ["db-3", "db-4", "db-5", "db-6", "db-7"]
+    );
 }
 
 #[test]
-fn a_full_database_is_made_smaller_and_writes_are_let_in_again() {
+fn full_database_is_compacted_and_alarm_disarmed() {
     let scenario = vec![
-        created(3),
+        create_cluster(3),
         (
-            Do::Hand(|world| world.space("db-0").0.fill(100, 950)),
-            End::Any,
+            Action::Mutate(World::fill_quota_with_history),
+            Expect::Anything,
         ),
-        (Do::Passes(3), End::Ready),
+        (Action::Reconcile(3), Expect::Ready),
     ];
-    play_with_faults("no space", &scenario, from(1));
+    play_with_faults("no space", &scenario, Faults::from_step(1));
+
     // The database is full of live keys. A user must delete some, and the operator does the rest.
     let scenario = vec![
-        created(3),
+        create_cluster(3),
         (
-            Do::Hand(|world| world.space("db-0").0.fill(950, 100)),
-            End::Any,
+            Action::Mutate(World::fill_quota_with_live_keys),
+            Expect::Anything,
         ),
-        (Do::Passes(3), End::Stalled("NoSpace")),
+        (Action::Reconcile(3), Expect::Stalled("NoSpace")),
         (
-            Do::Hand(|world| world.space("db-0").0.fill(100, 950)),
-            End::Any,
+            Action::Mutate(World::fill_quota_with_history),
+            Expect::Anything,
         ),
-        (Do::Passes(3), End::Ready),
+        (Action::Reconcile(3), Expect::Ready),
     ];
-    play_with_faults("no space for keys", &scenario, some(1));
+    play_with_faults("no space for keys", &scenario, Faults::sparse_from_step(1));
+
     // Other files fill the volume. The alarm returns, and the operator stops disarming it.
     let scenario = vec![
-        created(3),
+        create_cluster(3),
         (
-            Do::Hand(|world| {
-                let (space, member) = world.space("db-1");
-                space.no_disk = Some(member);
+            Action::Mutate(|world| {
+                let (databases, member) = world.databases_and_member_id("db-1");
+                databases.member_with_full_disk = Some(member);
             }),
-            End::Any,
+            Expect::Anything,
         ),
-        (Do::Passes(20), End::Stalled("NoSpace")),
+        (Action::Reconcile(20), Expect::Stalled("NoSpace")),
         (
-            Do::Hand(|world| world.space("db-1").0.no_disk = None),
-            End::Any,
+            Action::Mutate(|world| {
+                world
+                    .databases_and_member_id("db-1")
+                    .0
+                    .member_with_full_disk = None
+            }),
+            Expect::Anything,
         ),
-        (Do::Passes(3), End::Ready),
+        (Action::Reconcile(3), Expect::Ready),
     ];
-    play(&scenario, plan).unwrap_or_else(|story| panic!("{story}"));
+    play_to_end(&scenario);
 }
 
 #[test]
 fn clients_reach_no_member_of_another_cluster() {
     runtime().block_on(async {
-        let mut run = Run::new(plan);
+        let mut sim = Simulation::new(plan);
         let scenario = vec![
-            created(3),
-            (Do::Hand(|world| world.graft_foreign_data("db-1")), End::Any),
-            (Do::DeletePod("db-1-0"), End::Stalled("ClusterIDMismatch")),
+            create_cluster(3),
+            (
+                Action::Mutate(|world| world.graft_foreign_data("db-1")),
+                Expect::Anything,
+            ),
+            (
+                Action::DeletePod("db-1-0"),
+                Expect::Stalled("ClusterIDMismatch"),
+            ),
         ];
-        run.live(&scenario).await;
-        let world = run.world.lock();
+        sim.play(&scenario).await;
+        let world = sim.world.lock();
         let serving = |pod: &str| {
-            let pod = world.store.get("pods", NAMESPACE, pod).unwrap();
+            let pod = world.store.pod(pod).unwrap();
             pod["metadata"]["labels"]["cairn.dev/serving"] == "true"
         };
         let all = ["db-0-0", "db-1-0", "db-2-0"].map(serving);
@@ -621,65 +735,63 @@ fn clients_reach_no_member_of_another_cluster() {
 }
 
 #[test]
-fn a_disk_of_another_member_is_put_aside_and_kept() {
-    let mut spec = sized(3);
+fn foreign_disk_is_retired_and_kept() {
+    let mut spec = cluster_spec(3);
     spec.storage.retain.on_replace = "0s".into();
     let scenario = vec![
-        (Do::Create(spec), End::Ready),
-        (Do::Hand(|world| world.mislabel_disk("db-1")), End::Any),
-        (Do::DeletePod("db-1-0"), End::Any),
-        (Do::Passes(10), End::Ready),
-        (Do::Passes(50), End::Ready),
+        (Action::CreateCluster(spec), Expect::Ready),
+        (
+            Action::Mutate(|world| world.mislabel_disk("db-1")),
+            Expect::Anything,
+        ),
+        (Action::DeletePod("db-1-0"), Expect::Anything),
+        (Action::Reconcile(10), Expect::Ready),
+        (Action::Reconcile(50), Expect::Ready),
     ];
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        run.live(&scenario).await;
-        let world = run.world.lock();
-        assert_eq!(world.names(), ["db-0", "db-2", "db-3"]);
-        let claim = world.store.get("persistentvolumeclaims", NAMESPACE, "db-1");
-        let notes = &claim.unwrap()["metadata"]["annotations"];
-        assert_eq!(notes["cairn.dev/retired-by"], "ForeignData");
+        let mut sim = Simulation::new(plan);
+        sim.play(&scenario).await;
+        let world = sim.world.lock();
+        assert_eq!(world.member_names(), ["db-0", "db-2", "db-3"]);
+        let pvc = world.store.pvc("db-1");
+        let annotations = &pvc.unwrap()["metadata"]["annotations"];
+        assert_eq!(annotations["cairn.dev/retired-by"], "ForeignData");
     });
-    play_with_faults("foreign disk", &scenario, some(1));
+    play_with_faults("foreign disk", &scenario, Faults::sparse_from_step(1));
 }
 
-fn corrupt(world: &mut World, wrong: &str, named: &str) {
-    let named = world.space(named).1;
-    let (space, wrong) = world.space(wrong);
-    space.corrupt(wrong, named);
-}
-
-fn ask(world: &mut World, members: &str) {
+fn request_replacement(world: &mut World, members: &str) {
     let change = |object: &mut serde_json::Value| {
         object["metadata"]["annotations"] = json!({ "cairn.dev/replace": members });
     };
-    world.store.change("etcdclusters", NAMESPACE, NAME, change);
+    world.edit_cluster(change);
 }
 
 /// A restarted container keeps the broken mount.
 #[test]
-fn a_failing_volume_is_remounted_and_its_member_replaced_if_that_does_not_help() {
-    for (mount, left) in [
-        (true, ["db-0", "db-1", "db-2"]),
-        (false, ["db-0", "db-2", "db-3"]),
+fn failing_volume_is_remounted_then_replaced() {
+    let broken_mount: fn(&mut World) = |world| world.break_mount("db-1");
+    let broken_disk: fn(&mut World) = |world| world.break_disk("db-1");
+    for (fail, remaining) in [
+        (broken_mount, ["db-0", "db-1", "db-2"]),
+        (broken_disk, ["db-0", "db-2", "db-3"]),
     ] {
-        let fail: fn(&mut World) = if mount {
-            |world| world.break_disk("db-1", true)
-        } else {
-            |world| world.break_disk("db-1", false)
-        };
         let scenario = vec![
-            created(3),
-            (Do::Hand(fail), End::Any),
-            (Do::Passes(10), End::Ready),
+            create_cluster(3),
+            (Action::Mutate(fail), Expect::Anything),
+            (Action::Reconcile(10), Expect::Ready),
         ];
-        assert_eq!(play_to_end(&scenario).world.lock().names(), left);
-        play_with_faults("a disk that fails", &scenario, some(1));
+        assert_eq!(final_members(&scenario), remaining);
+        play_with_faults("a disk that fails", &scenario, Faults::sparse_from_step(1));
     }
+
     let scenario = vec![
-        created(1),
-        (Do::Hand(|world| world.break_disk("db-0", true)), End::Any),
-        (Do::Passes(10), End::Ready),
+        create_cluster(1),
+        (
+            Action::Mutate(|world| world.break_mount("db-0")),
+            Expect::Anything,
+        ),
+        (Action::Reconcile(10), Expect::Ready),
     ];
-    assert_eq!(play_to_end(&scenario).world.lock().names(), ["db-0"]);
+    assert_eq!(final_members(&scenario), ["db-0"]);
 }

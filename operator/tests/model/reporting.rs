@@ -2,76 +2,88 @@
 
 use std::{collections::BTreeSet, fs, sync::Arc};
 
-use crds::EtcdClusterSpec;
 use kube::core::DeserializeGuard;
 use operator::reconcile::run;
+use planner::plan::plan;
 use serde_json::json;
 use tracing_subscriber::EnvFilter;
 
 use crate::model::{
-    Do, End, NAME, Run, created, faults_of, from, plan, play, play_to_end, play_with_faults,
-    runtime,
-    world::{Fate, Fault, NAMESPACE, World, find_slip, text},
+    CLUSTER_NAME,
+    faults::{Faults, list_faults, play_with_faults},
+    scenario::{Action, Expect, SpecEdit, create_cluster},
+    simulation::{Simulation, play_to_end, runtime, try_play},
+    world::{Fault, FaultKind, NAMESPACE, World, invariants::find_formatting_flaw, string_of},
 };
 
 /// The call took effect, but the operator never got the response.
 #[test]
 fn a_lost_response_is_not_reported_forever() {
-    let scenario = vec![created(3), (Do::Cordon("db-0-0"), End::Ready)];
-    let moments = play(&scenario, plan).unwrap();
-    let mut faults = faults_of(&moments, from(1));
-    faults.retain(|(_, fault)| matches!(fault.fate, Fate::LoseAnswer));
-    let mut moves = 0;
-    for (moment, fault) in faults {
+    let scenario = vec![
+        create_cluster(3),
+        (Action::CordonNodeOf("db-0-0"), Expect::Ready),
+    ];
+    let checkpoints = try_play(&scenario, plan).unwrap();
+    let mut faults = list_faults(&checkpoints, Faults::from_step(1));
+    faults.retain(|(_, fault)| matches!(fault.kind, FaultKind::LoseResponse));
+    let mut lost_transfers = 0;
+    for (checkpoint, fault) in faults {
         runtime().block_on(async {
-            let mut run = Run::from(moment, fault);
-            let played = run.play_on(&scenario, moment.at, &mut |_, _| true).await;
-            played.unwrap_or_else(|story| panic!("{fault:?}: {story}"));
-            let lost = |line: &String| line.contains("LoseAnswer at transfer leadership");
-            moves += usize::from(run.world.lock().log.iter().any(lost));
+            let mut sim = Simulation::with_fault(checkpoint, fault);
+            let result = sim
+                .play_from(&scenario, checkpoint.position, &mut |_, _| true)
+                .await;
+            result.unwrap_or_else(|report| panic!("{fault:?}: {report}"));
+            let is_lost_transfer =
+                |line: &String| line.contains("LoseResponse at transfer leadership");
+            lost_transfers += usize::from(sim.world.lock().log.iter().any(is_lost_transfer));
         });
     }
-    assert!(moves > 0, "leadership was never transferred");
+    assert!(lost_transfers > 0, "leadership was never transferred");
 }
 
 /// A foreign NetworkPolicy has the cluster's name. The conflict ends when the spec disables the policy.
 #[test]
-fn a_conflict_is_reported_until_the_spec_ends_it() {
-    let take: fn(&mut World) = |world| {
-        let key = ["networkpolicies", NAMESPACE, NAME].map(str::to_owned);
-        world.store.objects.remove(&key.into());
-        let policy = json!({ "metadata": { "name": NAME }, "spec": { "podSelector": {} } });
+fn name_conflict_ends_when_policy_is_disabled() {
+    let replace_with_foreign_policy: fn(&mut World) = |world| {
+        world.store.remove("networkpolicies", CLUSTER_NAME);
+        let policy = json!({ "metadata": { "name": CLUSTER_NAME }, "spec": { "podSelector": {} } });
         world.store.create("networkpolicies", NAMESPACE, policy);
     };
-    let without: fn(&mut EtcdClusterSpec) = |spec| spec.network_policy.enabled = false;
+    let disable_policy: SpecEdit = |spec| spec.network_policy.enabled = false;
     let scenario = vec![
-        created(1),
-        (Do::Hand(take), End::Stalled("NameConflict")),
-        (Do::Spec(without), End::Ready),
+        create_cluster(1),
+        (
+            Action::Mutate(replace_with_foreign_policy),
+            Expect::Stalled("NameConflict"),
+        ),
+        (Action::EditSpec(disable_policy), Expect::Ready),
     ];
-    play_with_faults("a policy of another one", &scenario, from(1));
+    play_with_faults("foreign NetworkPolicy", &scenario, Faults::from_step(1));
 }
 
 #[test]
-fn each_member_has_an_event_of_its_own() {
-    let run = play_to_end(&vec![created(3)]);
-    let events = run.world.lock().store.all("events");
+fn each_member_gets_its_own_event() {
+    let sim = play_to_end(&vec![create_cluster(3)]);
+    let events = sim.world.lock().store.all("events");
     let notes = |reason: &str| {
-        let of = events.iter().filter(|event| event["reason"] == reason);
-        of.map(|event| text(&event["note"]))
+        events
+            .iter()
+            .filter(|event| event["reason"] == reason)
+            .map(|event| string_of(&event["note"]))
             .collect::<BTreeSet<String>>()
     };
-    let made = ["db-0", "db-1", "db-2"].map(|name| format!("member {name}: creating its pod"));
-    assert_eq!(notes("MemberCreated"), BTreeSet::from(made));
+    let expected = ["db-0", "db-1", "db-2"].map(|name| format!("member {name}: creating its pod"));
+    assert_eq!(notes("MemberCreated"), BTreeSet::from(expected));
     assert_eq!(notes("MemberPromoted").len(), 2);
 }
 
 /// A repeated event increments a counter instead of creating more objects.
 #[test]
-fn an_event_that_repeats_itself_is_counted() {
-    let restart = || (Do::DeletePod("db-1-0"), End::Ready);
-    let run = play_to_end(&vec![created(3), restart(), restart(), restart()]);
-    let events = run.world.lock().store.all("events");
+fn repeated_event_increments_its_count() {
+    let restart = || (Action::DeletePod("db-1-0"), Expect::Ready);
+    let sim = play_to_end(&vec![create_cluster(3), restart(), restart(), restart()]);
+    let events = sim.world.lock().store.all("events");
     let not_ready: Vec<_> = events
         .iter()
         .filter(|event| event["reason"] == "NotReady")
@@ -85,22 +97,25 @@ fn an_event_that_repeats_itself_is_counted() {
 }
 
 #[test]
-fn a_member_that_is_out_of_memory_is_named() {
-    let run = play_to_end(&vec![
-        created(3),
-        (Do::Hunger, End::Any),
-        (Do::Passes(20), End::Any),
+fn out_of_memory_event_names_the_member() {
+    let sim = play_to_end(&vec![
+        create_cluster(3),
+        (Action::OomKillServers, Expect::Anything),
+        (Action::Reconcile(20), Expect::Anything),
     ]);
-    let world = run.world.lock();
+    let world = sim.world.lock();
     let events = world.store.all("events");
-    let notes = events
+    let notes: BTreeSet<String> = events
         .iter()
-        .filter(|event| event["reason"] == "OutOfMemory");
-    let notes: BTreeSet<String> = notes.map(|event| text(&event["note"])).collect();
+        .filter(|event| event["reason"] == "OutOfMemory")
+        .map(|event| string_of(&event["note"]))
+        .collect();
     for name in ["db-0", "db-1", "db-2"] {
-        let own = notes.iter().find(|note| note.contains(name));
         assert!(
-            own.is_some_and(|note| note.contains("out of memory")),
+            notes
+                .iter()
+                .find(|note| note.contains(name))
+                .is_some_and(|note| note.contains("out of memory")),
             "{notes:?}"
         );
     }
@@ -108,17 +123,20 @@ fn a_member_that_is_out_of_memory_is_named() {
 
 #[test]
 fn debug_output_in_a_message_is_detected() {
-    let refused = r#"ApiError: no: Invalid (Status { status: Some(Failure), code: 422 })"#;
-    assert_eq!(find_slip(refused), Some("{ "));
-    assert_eq!(find_slip("no node has room.. Make room"), Some(".."));
+    let debug_output = r#"ApiError: no: Invalid (Status { status: Some(Failure), code: 422 })"#;
+    assert_eq!(find_formatting_flaw(debug_output), Some("{ "));
     assert_eq!(
-        find_slip(r#"its form is {"from":"<member>"}. Correct it"#),
+        find_formatting_flaw("no node has room.. Make room"),
+        Some("..")
+    );
+    assert_eq!(
+        find_formatting_flaw(r#"its form is {"from":"<member>"}. Correct it"#),
         None
     );
 }
 
 #[test]
-fn a_failure_is_logged_with_its_cluster_also_when_only_warnings_are() {
+fn failure_log_names_cluster_at_warn_level() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::new("warn"))
@@ -127,24 +145,29 @@ fn a_failure_is_logged_with_its_cluster_also_when_only_warnings_are() {
         .finish();
     // While there is only one subscriber, tracing switches a line off for all threads if another test reaches it first.
     let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
-    let subscribed = tracing::subscriber::set_default(subscriber);
+    let subscriber_guard = tracing::subscriber::set_default(subscriber);
+
     runtime().block_on(async {
-        let operator = Run::new(plan);
-        operator.act(&created(1).0);
-        let cluster = operator.world.lock().cluster(NAME).unwrap();
-        operator.world.lock().fault = Some(Fault {
-            at: 1,
-            changes: false,
-            fate: Fate::Refuse(500),
+        let sim = Simulation::new(plan);
+        sim.apply(&create_cluster(1).0);
+        let cluster = sim.world.lock().cluster(CLUSTER_NAME).unwrap();
+        sim.world.lock().fault = Some(Fault {
+            call_number: 1,
+            counts_only_writes: false,
+            kind: FaultKind::Refuse(500),
         });
         let cluster = Arc::new(DeserializeGuard(Ok(cluster)));
-        run(cluster, Arc::new(operator.context)).await.unwrap_err();
+        run(cluster, Arc::new(sim.context)).await.unwrap_err();
     });
-    drop(subscribed);
-    let said = fs::read_to_string(log.path()).unwrap();
-    let named = format!("cluster=\"{NAME}\"");
-    let failed = said
-        .lines()
-        .find(|line| line.contains("reconciliation failed"));
-    assert!(failed.is_some_and(|line| line.contains(&named)), "{said}");
+
+    drop(subscriber_guard);
+    let logged = fs::read_to_string(log.path()).unwrap();
+    let cluster_field = format!("cluster=\"{CLUSTER_NAME}\"");
+    assert!(
+        logged
+            .lines()
+            .find(|line| line.contains("reconciliation failed"))
+            .is_some_and(|line| line.contains(&cluster_field)),
+        "{logged}"
+    );
 }

@@ -3,31 +3,30 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use crds::{
-    EtcdClusterSpec,
-    cluster::{ExtraArg, Services},
-};
+use crds::cluster::{ExtraArg, Services};
 use kube::Client;
 use operator::kind;
-use planner::names::DEFRAGMENT;
+use planner::{names::DEFRAGMENT, plan::plan};
 use serde_json::{Value, json};
 
 use crate::model::{
-    Do, End, Run, Scenario, access,
-    api::{Api, Right},
+    access,
+    api::{ModelApi, Permission},
     backups,
-    edited::neighbours,
-    plan, replicas, runtime, sized,
+    edited_objects::same_namespace,
+    scenario::{Action, Expect, Scenario, SpecEdit, cluster_spec},
+    simulation::{Simulation, runtime},
+    wal,
     world::{NAMESPACE, World},
 };
 
 /// The verbs that the operator's watches need. The model has no watches.
-const WATCHED: [&str; 2] = ["list", "watch"];
+const WATCH_VERBS: [&str; 2] = ["list", "watch"];
 /// Kubernetes requires it to set `blockOwnerDeletion` in an owner reference. No request shows it.
 const FINALIZERS: &str = "etcdclusters/finalizers";
 
 /// Names that a cluster needs. If another object has one, the operator reads it to find its owner.
-const TAKEN: [(&str, &str); 7] = [
+const CONFLICTING_OBJECTS: [(&str, &str); 7] = [
     ("secrets", "db-client-ca"),
     ("services", "db-peer"),
     ("networkpolicies", "db"),
@@ -38,7 +37,7 @@ const TAKEN: [(&str, &str); 7] = [
 ];
 
 /// The permissions that the chart grants. The template defines the rules above the objects that use them.
-fn granted() -> BTreeSet<Right> {
+fn granted_permissions() -> BTreeSet<Permission> {
     let file = "../charts/cairn-operator/templates/clusterrole.yaml";
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
     let text = fs::read_to_string(file).unwrap();
@@ -49,125 +48,140 @@ fn granted() -> BTreeSet<Right> {
         .collect();
     let rules: Vec<Value> = serde_saphyr::from_str(&yaml.join("\n")).unwrap();
     let list = |rule: &Value, field: &str| -> Vec<String> {
-        let list = rule[field].as_array().unwrap().iter();
-        list.map(|item| item.as_str().unwrap().to_owned()).collect()
+        rule[field]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|item| item.as_str().unwrap().to_owned())
+            .collect()
     };
-    let mut rights = BTreeSet::new();
+    let mut permissions = BTreeSet::new();
     for rule in &rules {
         for group in list(rule, "apiGroups") {
             for resource in list(rule, "resources") {
                 for verb in list(rule, "verbs") {
-                    rights.insert((group.clone(), resource.clone(), verb));
+                    permissions.insert((group.clone(), resource.clone(), verb));
                 }
             }
         }
     }
-    rights
+    permissions
 }
 
 /// Scenarios that together make every kind of request of the operator. Add each new step of the planner to one of them.
-pub fn lives() -> Vec<Scenario> {
-    let labelled: fn(&mut EtcdClusterSpec) = |spec| {
+pub fn scenarios_with_all_requests() -> Vec<Scenario> {
+    let label_grow_and_restrict: SpecEdit = |spec| {
         let labels = &mut spec.services.client.labels;
         labels.insert("a".into(), "b".into());
         spec.storage.size.0 = "16Gi".into();
-        spec.network_policy.egress_to = vec![neighbours()];
+        spec.network_policy.egress_to = vec![same_namespace()];
     };
-    let open: fn(&mut EtcdClusterSpec) = |spec| {
+    let remove_policy_and_labels: SpecEdit = |spec| {
         spec.network_policy.enabled = false;
         spec.services = Services::default();
     };
-    let wrong: fn(&mut EtcdClusterSpec) = |spec| {
+    let add_unknown_flag: SpecEdit = |spec| {
         spec.etcd.extra_args = vec![ExtraArg {
             name: "frobnicate".into(),
             value: "yes".into(),
         }];
     };
-    let right: fn(&mut EtcdClusterSpec) = |spec| spec.etcd.extra_args.clear();
-    let mut elastic = sized(3);
-    elastic.storage.storage_class_name = Some("elastic".into());
-    elastic.tls.enabled = Some(true);
-    let notes = &mut elastic.services.client.annotations;
-    notes.insert("c".into(), "d".into());
+    let remove_flags: SpecEdit = |spec| spec.etcd.extra_args.clear();
+
+    let mut spec = cluster_spec(3);
+    spec.storage.storage_class_name = Some("elastic".into());
+    spec.tls.enabled = Some(true);
+    let annotations = &mut spec.services.client.annotations;
+    annotations.insert("c".into(), "d".into());
+
     vec![
-        backups::whole_life(),
-        crate::model::wal::whole_life(),
+        backups::backup_lifecycle(),
+        wal::wal_lifecycle(),
         vec![
-            (Do::Create(elastic), End::Ready),
-            (Do::Spec(labelled), End::Ready),
-            (Do::Annotate(DEFRAGMENT, Some("now")), End::Ready),
-            (Do::Rotate("now"), End::Any),
-            (Do::Passes(140), End::Ready),
-            (Do::Spec(wrong), End::Stalled("InvalidExtraArgs")),
-            (Do::Spec(right), End::Ready),
-            (Do::Spec(replicas(5)), End::Ready),
-            (Do::Spec(replicas(1)), End::Ready),
-            (Do::Spec(open), End::Ready),
+            (Action::CreateCluster(spec), Expect::Ready),
+            (Action::EditSpec(label_grow_and_restrict), Expect::Ready),
+            (Action::Annotate(DEFRAGMENT, Some("now")), Expect::Ready),
+            (Action::RotateCa("now"), Expect::Anything),
+            (Action::Reconcile(140), Expect::Ready),
+            (
+                Action::EditSpec(add_unknown_flag),
+                Expect::Stalled("InvalidExtraArgs"),
+            ),
+            (Action::EditSpec(remove_flags), Expect::Ready),
+            (Action::ScaleTo(5), Expect::Ready),
+            (Action::ScaleTo(1), Expect::Ready),
+            (Action::EditSpec(remove_policy_and_labels), Expect::Ready),
         ],
     ]
 }
 
-fn used() -> BTreeSet<Right> {
-    let mut all = BTreeSet::new();
+/// The permissions that the operator's requests need, in all scenarios together.
+fn used_permissions() -> BTreeSet<Permission> {
+    let mut used = access::used_permissions();
+
     // The operator reads the CRD before it starts.
     runtime().block_on(async {
         let world = World::new();
-        let client = Client::new(Api(world.clone()), NAMESPACE);
+        let client = Client::new(ModelApi(world.clone()), NAMESPACE);
         let _ = kind::check(&client).await;
-        all.extend(world.lock().used.clone());
+        used.extend(world.lock().used_permissions.clone());
     });
-    for life in lives() {
-        let asked = runtime().block_on(async {
-            let mut run = Run::new(plan);
-            run.live(&life).await;
-            let world = run.world.lock();
-            world.used.clone()
+
+    for scenario in scenarios_with_all_requests() {
+        runtime().block_on(async {
+            let mut sim = Simulation::new(plan);
+            sim.play(&scenario).await;
+            used.extend(sim.world.lock().used_permissions.clone());
         });
-        all.extend(asked);
     }
-    all.extend(access::used_rights());
-    for (plural, name) in TAKEN {
-        let asked = runtime().block_on(async {
-            let mut run = Run::new(plan);
+
+    // A foreign object with one of the cluster's names makes the operator read it.
+    for (plural, name) in CONFLICTING_OBJECTS {
+        runtime().block_on(async {
+            let mut sim = Simulation::new(plan);
             let object = json!({ "metadata": { "name": name }, "spec": { "replicas": 1 } });
-            run.world.lock().store.create(plural, NAMESPACE, object);
-            let mut spec = sized(3);
+            sim.world.lock().store.create(plural, NAMESPACE, object);
+            let mut spec = cluster_spec(3);
             spec.tls.enabled = Some(true);
-            run.act(&Do::Create(spec));
+            sim.apply(&Action::CreateCluster(spec));
             for _ in 0..60 {
-                run.pass().await;
+                sim.reconcile().await;
             }
-            let world = run.world.lock();
-            world.used.clone()
+            used.extend(sim.world.lock().used_permissions.clone());
         });
-        all.extend(asked);
     }
-    // An object that exists when it is created is read, as above. Pods and EtcdBackups have generated names.
-    let created = all.iter().filter(|(_, resource, verb)| {
-        ["deployments", "etcdbackups", "pods"].contains(&resource.as_str()) && verb == "create"
-    });
-    let read: Vec<Right> = created
+
+    // No scenario has such a conflict for these kinds, but whatever the operator creates it may also have to read.
+    let reads: Vec<Permission> = used
+        .iter()
+        .filter(|(_, resource, verb)| {
+            ["deployments", "etcdbackups", "pods"].contains(&resource.as_str()) && verb == "create"
+        })
         .map(|(group, resource, _)| (group.clone(), resource.clone(), "get".to_owned()))
         .collect();
-    all.extend(read);
-    all
+    used.extend(reads);
+    used
 }
 
 #[test]
-fn the_chart_grants_what_the_operator_uses_and_no_more() {
-    let (granted, used) = (granted(), used());
-    let missing: Vec<&Right> = used.difference(&granted).collect();
+fn chart_grants_exactly_the_used_permissions() {
+    let granted = granted_permissions();
+    let used = used_permissions();
+    let missing: Vec<&Permission> = used.difference(&granted).collect();
     assert!(
         missing.is_empty(),
         "used and not granted by charts/cairn-operator/templates/clusterrole.yaml: {missing:#?}"
     );
-    let idle = granted
+
+    let unused: Vec<&Permission> = granted
         .difference(&used)
-        .filter(|(_, resource, verb)| !WATCHED.contains(&verb.as_str()) && resource != FINALIZERS);
-    let idle: Vec<&Right> = idle.collect();
+        .filter(|(_, resource, verb)| {
+            !WATCH_VERBS.contains(&verb.as_str()) && resource != FINALIZERS
+        })
+        .collect();
     assert!(
-        idle.is_empty(),
-        "granted, and no scenario in {} uses it: {idle:#?}",
+        unused.is_empty(),
+        "granted, and no scenario in {} uses it: {unused:#?}",
         file!()
     );
 }

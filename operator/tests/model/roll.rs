@@ -14,40 +14,43 @@ use k8s_openapi::{
 use planner::{
     Settings,
     names::{DEFRAGMENT, RESTART},
+    plan::plan,
 };
 
 use crate::model::{
-    Do, End, NAME, Run, created, from, plan, play, play_to_end, play_with_faults, replicas,
-    runtime, settings, sized, some,
-    world::{CLOSED, NO_CLASS, NO_IMAGE, World},
+    faults::{Faults, play_with_faults},
+    operator_settings,
+    scenario::{Action, Expect, SpecEdit, cluster_spec, create_cluster},
+    simulation::{Simulation, play_to_end, runtime},
+    world::{
+        BLOCK_OPERATOR_LABEL, MISSING_IMAGE, MISSING_PRIORITY_CLASS, TICK_SECONDS, World, string_of,
+    },
 };
 
-pub type Change = fn(&mut EtcdClusterSpec);
-
-const DEBUG: Change = |spec| spec.etcd.log_level = LogLevel::Debug;
-const INFO: Change = |spec| spec.etcd.log_level = LogLevel::Info;
+const LOG_DEBUG: SpecEdit = |spec| spec.etcd.log_level = LogLevel::Debug;
+const LOG_INFO: SpecEdit = |spec| spec.etcd.log_level = LogLevel::Info;
 /// No server knows this flag.
-const WRONG: Change = |spec| flag(spec, "frobnicate", "yes");
+const ADD_UNKNOWN_FLAG: SpecEdit = |spec| set_flag(spec, "frobnicate", "yes");
 /// An invalid value, which the server reports with a different message.
-const OUTSIDE: Change = |spec| flag(spec, "compact-hash-check-time", "0s");
-const LOST: Change = |spec| {
-    spec.image.get_or_insert_default().repository = Some(NO_IMAGE.into());
+const ADD_INVALID_FLAG_VALUE: SpecEdit = |spec| set_flag(spec, "compact-hash-check-time", "0s");
+const USE_MISSING_IMAGE: SpecEdit = |spec| {
+    spec.image.get_or_insert_default().repository = Some(MISSING_IMAGE.into());
 };
 /// The spec after `kubectl patch` unsets the repository.
-const FOUND: Change = |spec| spec.image = Some(Image::default());
-const RIGHT: Change = |spec| spec.etcd.extra_args.clear();
+const USE_DEFAULT_IMAGE: SpecEdit = |spec| spec.image = Some(Image::default());
+const REMOVE_FLAGS: SpecEdit = |spec| spec.etcd.extra_args.clear();
 /// Servers run out of memory with this limit.
-const TIGHT: Change = |spec| memory(spec, "1Mi");
-const ROOMY: Change = |spec| memory(spec, "4Gi");
+const TOO_LITTLE_MEMORY: SpecEdit = |spec| set_memory_limit(spec, "1Mi");
+const ENOUGH_MEMORY: SpecEdit = |spec| set_memory_limit(spec, "4Gi");
 
-fn flag(spec: &mut EtcdClusterSpec, name: &str, value: &str) {
+fn set_flag(spec: &mut EtcdClusterSpec, name: &str, value: &str) {
     spec.etcd.extra_args = vec![crds::cluster::ExtraArg {
         name: name.into(),
         value: value.into(),
     }];
 }
 
-fn memory(spec: &mut EtcdClusterSpec, limit: &str) {
+fn set_memory_limit(spec: &mut EtcdClusterSpec, limit: &str) {
     let limit = BTreeMap::from([("memory".to_owned(), Quantity(limit.into()))]);
     spec.pod.resources = Some(ResourceRequirements {
         limits: Some(limit),
@@ -56,63 +59,78 @@ fn memory(spec: &mut EtcdClusterSpec, limit: &str) {
 }
 
 /// Kubernetes and the other members reach the pods, but the operator does not.
-const CLOSE: Change = |spec| {
-    spec.pod.labels.insert(CLOSED.into(), "yes".into());
+const BLOCK_OPERATOR: SpecEdit = |spec| {
+    spec.pod
+        .labels
+        .insert(BLOCK_OPERATOR_LABEL.into(), "yes".into());
 };
-const OPEN: Change = |spec| spec.pod.labels.clear();
+const UNBLOCK_OPERATOR: SpecEdit = |spec| spec.pod.labels.clear();
 
 /// The API server accepts this StatefulSet, but refuses its pods.
-const UNCLASSED: Change = |spec| spec.pod.priority_class_name = Some(NO_CLASS.into());
-const CLASSED: Change = |spec| spec.pod.priority_class_name = None;
+const USE_MISSING_PRIORITY_CLASS: SpecEdit =
+    |spec| spec.pod.priority_class_name = Some(MISSING_PRIORITY_CLASS.into());
+const UNSET_PRIORITY_CLASS: SpecEdit = |spec| spec.pod.priority_class_name = None;
 
 /// UIDs of the pods, by their names.
-fn pods(run: &Run) -> BTreeMap<String, String> {
-    let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
-    let pods = run.world.lock().store.all("pods").into_iter();
-    pods.map(|pod| {
-        (
-            text(&pod["metadata"]["name"]),
-            text(&pod["metadata"]["uid"]),
-        )
-    })
-    .collect()
+fn pod_uids(sim: &Simulation) -> BTreeMap<String, String> {
+    sim.world
+        .lock()
+        .store
+        .all("pods")
+        .into_iter()
+        .map(|pod| {
+            (
+                string_of(&pod["metadata"]["name"]),
+                string_of(&pod["metadata"]["uid"]),
+            )
+        })
+        .collect()
 }
 
 /// The pods that were recreated since `before`.
-fn restarted(before: &BTreeMap<String, String>, run: &Run) -> Vec<String> {
-    let now = pods(run).into_iter();
-    let new = now.filter(|(name, uid)| before.get(name) != Some(uid));
-    new.map(|(name, _)| name).collect()
-}
-
-fn expect_success(story: Result<impl Sized, String>) {
-    if let Err(story) = story {
-        panic!("{story}");
-    }
+fn restarted_since(before: &BTreeMap<String, String>, sim: &Simulation) -> Vec<String> {
+    pod_uids(sim)
+        .into_iter()
+        .filter(|(name, uid)| before.get(name) != Some(uid))
+        .map(|(name, _)| name)
+        .collect()
 }
 
 #[test]
-fn every_member_is_updated_and_the_leader_is_last() {
-    let scenario = vec![created(3), (Do::Spec(DEBUG), End::Ready)];
+fn rolling_update_restarts_leader_last() {
+    let scenario = vec![
+        create_cluster(3),
+        (Action::EditSpec(LOG_DEBUG), Expect::Ready),
+    ];
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        expect_success(run.play(&vec![created(3)]).await);
-        let before = pods(&run);
-        expect_success(run.play(&vec![(Do::Spec(DEBUG), End::Ready)]).await);
-        assert_eq!(restarted(&before, &run), ["db-0-0", "db-1-0", "db-2-0"]);
-        let world = run.world.lock();
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![create_cluster(3)]).await;
+        let before = pod_uids(&sim);
+        sim.play(&vec![(Action::EditSpec(LOG_DEBUG), Expect::Ready)])
+            .await;
+        assert_eq!(
+            restarted_since(&before, &sim),
+            ["db-0-0", "db-1-0", "db-2-0"]
+        );
+
+        let world = sim.world.lock();
         let evicted = world.log.iter().filter(|line| line.contains("/eviction"));
+        // The seventh part of the request's path is the pod's name.
         let evicted: Vec<&str> = evicted.filter_map(|line| line.split('/').nth(6)).collect();
         assert_eq!(evicted, ["db-1-0", "db-2-0", "db-0-0"], "db-0 led");
     });
-    play_with_faults("roll 3", &scenario, from(1));
-    let scenario = vec![created(1), (Do::Spec(DEBUG), End::Ready)];
-    play_with_faults("roll 1", &scenario, from(1));
+
+    play_with_faults("roll 3", &scenario, Faults::from_step(1));
+    let scenario = vec![
+        create_cluster(1),
+        (Action::EditSpec(LOG_DEBUG), Expect::Ready),
+    ];
+    play_with_faults("roll 1", &scenario, Faults::from_step(1));
 }
 
 #[test]
-fn whatever_goes_into_a_pod_may_be_changed() {
-    let changes: &[(&str, Change)] = &[
+fn every_pod_setting_restarts_all_members() {
+    let changes: &[(&str, SpecEdit)] = &[
         ("a flag", |spec| {
             spec.etcd.extra_args = vec![crds::cluster::ExtraArg {
                 name: "snapshot-count".into(),
@@ -130,8 +148,8 @@ fn whatever_goes_into_a_pod_may_be_changed() {
             spec.etcd.max_request_bytes = Some(2 << 20)
         }),
         ("transactions", |spec| spec.etcd.max_txn_ops = Some(256)),
-        ("log", DEBUG),
-        ("memory", ROOMY),
+        ("log", LOG_DEBUG),
+        ("memory", ENOUGH_MEMORY),
         ("annotations", |spec| {
             spec.pod.annotations.insert("team".into(), "a".into());
         }),
@@ -144,7 +162,7 @@ fn whatever_goes_into_a_pod_may_be_changed() {
                 ..Toleration::default()
             }];
         }),
-        ("a node each", |spec| {
+        ("anti-affinity", |spec| {
             spec.pod.anti_affinity = AntiAffinity::Required
         }),
         ("priority", |spec| {
@@ -153,7 +171,7 @@ fn whatever_goes_into_a_pod_may_be_changed() {
         ("account", |spec| {
             spec.pod.service_account_name = Some("db".into())
         }),
-        ("time to end", |spec| {
+        ("grace period", |spec| {
             spec.pod.termination_grace_period_seconds = 60
         }),
         ("labels", |spec| {
@@ -163,19 +181,23 @@ fn whatever_goes_into_a_pod_may_be_changed() {
         ("image", |spec| {
             spec.image.get_or_insert_default().repository = Some("other".into())
         }),
-        ("up", |spec| spec.version = Some("0.2.0".into())),
-        ("down", |spec| spec.version = Some("0.1.9".into())),
+        ("upgrade", |spec| spec.version = Some("0.2.0".into())),
+        ("downgrade", |spec| spec.version = Some("0.1.9".into())),
     ];
+
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        expect_success(run.play(&vec![created(3)]).await);
-        for (what, change) in changes {
-            let before = pods(&run);
-            let played = run.play(&vec![(Do::Spec(*change), End::Ready)]).await;
-            played.unwrap_or_else(|story| panic!("{what}: {story}"));
-            assert_eq!(restarted(&before, &run).len(), 3, "{what}");
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![create_cluster(3)]).await;
+        for (setting, change) in changes {
+            let before = pod_uids(&sim);
+            let result = sim
+                .try_play(&vec![(Action::EditSpec(*change), Expect::Ready)])
+                .await;
+            result.unwrap_or_else(|report| panic!("{setting}: {report}"));
+            assert_eq!(restarted_since(&before, &sim).len(), 3, "{setting}");
         }
-        let world = run.world.lock();
+
+        let world = sim.world.lock();
         for pod in world.store.all("pods") {
             assert!(pod["metadata"]["labels"]["team"].is_null(), "{pod}");
             assert_eq!(pod["spec"]["containers"][0]["image"], "other:0.1.9");
@@ -184,81 +206,92 @@ fn whatever_goes_into_a_pod_may_be_changed() {
 }
 
 #[test]
-fn a_change_of_mind_in_the_middle_leads_to_the_newest_spec() {
+fn spec_change_during_update_converges() {
     for passes in 1..60 {
-        for (first, then, end) in [
-            (DEBUG, INFO, End::Ready),
-            (DEBUG, ROOMY, End::Ready),
-            (ROOMY, WRONG, End::Stalled("InvalidExtraArgs")),
-            (WRONG, RIGHT, End::Ready),
+        for (first, second, expected) in [
+            (LOG_DEBUG, LOG_INFO, Expect::Ready),
+            (LOG_DEBUG, ENOUGH_MEMORY, Expect::Ready),
+            (
+                ENOUGH_MEMORY,
+                ADD_UNKNOWN_FLAG,
+                Expect::Stalled("InvalidExtraArgs"),
+            ),
+            (ADD_UNKNOWN_FLAG, REMOVE_FLAGS, Expect::Ready),
         ] {
             let scenario = vec![
-                created(3),
-                (Do::Spec(first), End::Any),
-                (Do::Passes(passes), End::Any),
-                (Do::Spec(then), end),
-                (Do::Spec(RIGHT), End::Ready),
+                create_cluster(3),
+                (Action::EditSpec(first), Expect::Anything),
+                (Action::Reconcile(passes), Expect::Anything),
+                (Action::EditSpec(second), expected),
+                (Action::EditSpec(REMOVE_FLAGS), Expect::Ready),
             ];
-            expect_success(play(&scenario, plan));
+            play_to_end(&scenario);
         }
     }
 }
 
 #[test]
-fn one_that_does_not_come_back_halts_the_others_until_the_spec_is_mended() {
-    for (bad, reason, good, count) in [
-        (WRONG, "InvalidExtraArgs", RIGHT, 1),
-        (OUTSIDE, "InvalidExtraArgs", RIGHT, 1),
-        (TIGHT, "UpdateHalted", ROOMY, 3),
-        (LOST, "UpdateHalted", FOUND, 1),
+fn crashing_member_halts_rolling_update() {
+    for (mistake, reason, correction, expected_restarts) in [
+        (ADD_UNKNOWN_FLAG, "InvalidExtraArgs", REMOVE_FLAGS, 1),
+        (ADD_INVALID_FLAG_VALUE, "InvalidExtraArgs", REMOVE_FLAGS, 1),
+        (TOO_LITTLE_MEMORY, "UpdateHalted", ENOUGH_MEMORY, 3),
+        (USE_MISSING_IMAGE, "UpdateHalted", USE_DEFAULT_IMAGE, 1),
     ] {
         runtime().block_on(async {
-            let mut run = Run::new(plan);
-            expect_success(run.play(&vec![created(3)]).await);
-            let before = pods(&run);
-            expect_success(run.play(&vec![(Do::Spec(bad), End::Stalled(reason))]).await);
-            expect_success(
-                run.play(&vec![(Do::Passes(200), End::Stalled(reason))])
-                    .await,
-            );
-            assert_eq!(restarted(&before, &run), ["db-1-0"], "{reason}");
-            expect_success(run.play(&vec![(Do::Spec(good), End::Ready)]).await);
+            let mut sim = Simulation::new(plan);
+            sim.play(&vec![create_cluster(3)]).await;
+            let before = pod_uids(&sim);
+            sim.play(&vec![(Action::EditSpec(mistake), Expect::Stalled(reason))])
+                .await;
+            sim.play(&vec![(Action::Reconcile(200), Expect::Stalled(reason))])
+                .await;
+            assert_eq!(restarted_since(&before, &sim), ["db-1-0"], "{reason}");
+            sim.play(&vec![(Action::EditSpec(correction), Expect::Ready)])
+                .await;
             // Members that never got the change need no revert.
-            assert_eq!(restarted(&before, &run).len(), count, "{reason}");
+            assert_eq!(
+                restarted_since(&before, &sim).len(),
+                expected_restarts,
+                "{reason}"
+            );
         });
+
         let scenario = vec![
-            created(3),
-            (Do::Spec(bad), End::Stalled(reason)),
-            (Do::Spec(good), End::Ready),
+            create_cluster(3),
+            (Action::EditSpec(mistake), Expect::Stalled(reason)),
+            (Action::EditSpec(correction), Expect::Ready),
         ];
-        play_with_faults(reason, &scenario, some(1));
+        play_with_faults(reason, &scenario, Faults::sparse_from_step(1));
     }
 }
 
 /// Scale-in removes the failed member first. The next member would fail with the same change.
 #[test]
-fn a_change_stays_halted_when_the_member_that_showed_it_has_left() {
+fn update_stays_halted_after_scale_in() {
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        expect_success(run.play(&vec![created(5)]).await);
-        let before = pods(&run);
-        let halted = || End::Stalled("UpdateHalted");
-        let left = vec![
-            (Do::Spec(TIGHT), halted()),
-            (Do::Spec(replicas(3)), End::Any),
-            (Do::Passes(200), halted()),
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![create_cluster(5)]).await;
+        let before = pod_uids(&sim);
+        let halted = || Expect::Stalled("UpdateHalted");
+        let halt_and_scale_in = vec![
+            (Action::EditSpec(TOO_LITTLE_MEMORY), halted()),
+            (Action::ScaleTo(3), Expect::Anything),
+            (Action::Reconcile(200), halted()),
         ];
-        expect_success(run.play(&left).await);
-        assert_eq!(run.world.lock().counts(), (3, 0));
-        assert_eq!(restarted(&before, &run).len(), 0);
+        sim.play(&halt_and_scale_in).await;
+        assert_eq!(sim.world.lock().voters_and_learners(), (3, 0));
+        assert_eq!(restarted_since(&before, &sim).len(), 0);
+
         // A user requests a retry.
-        let again = vec![
-            (Do::Annotate(RESTART, Some("again")), End::Any),
-            (Do::Passes(200), halted()),
+        let retry = vec![
+            (Action::Annotate(RESTART, Some("again")), Expect::Anything),
+            (Action::Reconcile(200), halted()),
         ];
-        expect_success(run.play(&again).await);
-        assert_eq!(restarted(&before, &run).len(), 1);
-        expect_success(run.play(&vec![(Do::Spec(ROOMY), End::Ready)]).await);
+        sim.play(&retry).await;
+        assert_eq!(restarted_since(&before, &sim).len(), 1);
+        sim.play(&vec![(Action::EditSpec(ENOUGH_MEMORY), Expect::Ready)])
+            .await;
     });
 }
 
@@ -266,194 +299,283 @@ fn a_change_stays_halted_when_the_member_that_showed_it_has_left() {
 #[test]
 fn a_missing_image_is_reported_within_two_minutes() {
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        expect_success(run.play(&vec![created(3)]).await);
-        let began = run.world.lock().now();
-        expect_success(
-            run.play(&vec![(Do::Spec(LOST), End::Stalled("UpdateHalted"))])
-                .await,
-        );
-        let took = run.world.lock().now().duration_since(began);
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![create_cluster(3)]).await;
+        let started_at = sim.world.lock().now();
+        sim.play(&vec![(
+            Action::EditSpec(USE_MISSING_IMAGE),
+            Expect::Stalled("UpdateHalted"),
+        )])
+        .await;
+        let took = sim.world.lock().now().duration_since(started_at);
         assert!(took.as_secs() < 120, "{took}");
     });
 }
 
 #[test]
-fn one_that_no_node_takes_halts_the_others_too() {
+fn unschedulable_member_halts_rolling_update() {
     let scenario = vec![
-        created(3),
+        create_cluster(3),
         (
-            Do::Hand(|world| _ = world.frozen.insert("db-1".to_owned())),
-            End::Any,
+            Action::Mutate(|world| world.block_pod_start("db-1")),
+            Expect::Anything,
         ),
-        (Do::Spec(DEBUG), End::Stalled("UpdateHalted")),
-        (Do::Hand(|world| world.frozen.clear()), End::Ready),
+        (Action::EditSpec(LOG_DEBUG), Expect::Stalled("UpdateHalted")),
+        (Action::Mutate(World::unblock_pod_starts), Expect::Ready),
     ];
-    play_with_faults("not scheduled", &scenario, some(2));
+    play_with_faults("not scheduled", &scenario, Faults::sparse_from_step(2));
 }
 
 #[test]
-fn one_that_gets_no_pod_halts_the_others_until_the_spec_is_mended() {
+fn refused_pod_halts_rolling_update() {
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        expect_success(run.play(&vec![created(3)]).await);
-        let before = pods(&run);
-        let halted = || End::Stalled("UpdateHalted");
-        expect_success(run.play(&vec![(Do::Spec(UNCLASSED), halted())]).await);
-        expect_success(run.play(&vec![(Do::Passes(200), halted())]).await);
-        let left: Vec<String> = pods(&run).into_keys().collect();
-        assert_eq!(left, ["db-0-0", "db-2-0"]);
-        expect_success(run.play(&vec![(Do::Spec(CLASSED), End::Ready)]).await);
-        assert_eq!(restarted(&before, &run), ["db-1-0"]);
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![create_cluster(3)]).await;
+        let before = pod_uids(&sim);
+        let halted = || Expect::Stalled("UpdateHalted");
+        sim.play(&vec![(
+            Action::EditSpec(USE_MISSING_PRIORITY_CLASS),
+            halted(),
+        )])
+        .await;
+        sim.play(&vec![(Action::Reconcile(200), halted())]).await;
+        let remaining: Vec<String> = pod_uids(&sim).into_keys().collect();
+        assert_eq!(remaining, ["db-0-0", "db-2-0"]);
+        sim.play(&vec![(
+            Action::EditSpec(UNSET_PRIORITY_CLASS),
+            Expect::Ready,
+        )])
+        .await;
+        assert_eq!(restarted_since(&before, &sim), ["db-1-0"]);
     });
+
     let scenario = vec![
-        created(3),
-        (Do::Spec(UNCLASSED), End::Stalled("UpdateHalted")),
-        (Do::Spec(CLASSED), End::Ready),
+        create_cluster(3),
+        (
+            Action::EditSpec(USE_MISSING_PRIORITY_CLASS),
+            Expect::Stalled("UpdateHalted"),
+        ),
+        (Action::EditSpec(UNSET_PRIORITY_CLASS), Expect::Ready),
     ];
-    play_with_faults("no pod", &scenario, some(1));
+    play_with_faults("no pod", &scenario, Faults::sparse_from_step(1));
+
     // The same problem from the creation on, for the first member and for those that join.
     for replicas in [1, 3] {
-        let mut spec = sized(replicas);
-        UNCLASSED(&mut spec);
+        let mut spec = cluster_spec(replicas);
+        USE_MISSING_PRIORITY_CLASS(&mut spec);
         let scenario = vec![
-            (Do::Create(spec), End::Stalled("PodNotMade")),
-            (Do::Spec(CLASSED), End::Ready),
+            (Action::CreateCluster(spec), Expect::Stalled("PodNotMade")),
+            (Action::EditSpec(UNSET_PRIORITY_CLASS), Expect::Ready),
         ];
-        play_with_faults("created without a pod", &scenario, some(0));
+        play_with_faults(
+            "created without a pod",
+            &scenario,
+            Faults::sparse_from_step(0),
+        );
     }
+
     // The only member fails, and the quorum with it.
     let scenario = vec![
-        created(1),
-        (Do::Spec(UNCLASSED), End::Stalled("PodNotMade")),
-        (Do::Spec(CLASSED), End::Ready),
+        create_cluster(1),
+        (
+            Action::EditSpec(USE_MISSING_PRIORITY_CLASS),
+            Expect::Stalled("PodNotMade"),
+        ),
+        (Action::EditSpec(UNSET_PRIORITY_CLASS), Expect::Ready),
     ];
-    play_with_faults("the only one gets no pod", &scenario, some(1));
+    play_with_faults(
+        "single member gets no pod",
+        &scenario,
+        Faults::sparse_from_step(1),
+    );
 }
 
 #[test]
-fn one_that_does_not_let_the_operator_in_halts_the_others_until_the_spec_is_mended() {
+fn unreachable_member_halts_rolling_update() {
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        run.live(&vec![created(3)]).await;
-        let before = pods(&run);
-        let halted = || End::Stalled("UpdateHalted");
-        let closed = vec![(Do::Spec(CLOSE), halted()), (Do::Passes(200), halted())];
-        run.live(&closed).await;
-        assert_eq!(restarted(&before, &run), ["db-1-0"]);
-        run.live(&vec![(Do::Spec(OPEN), End::Ready)]).await;
-        assert_eq!(restarted(&before, &run), ["db-1-0"]);
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![create_cluster(3)]).await;
+        let before = pod_uids(&sim);
+        let halted = || Expect::Stalled("UpdateHalted");
+        let blocked = vec![
+            (Action::EditSpec(BLOCK_OPERATOR), halted()),
+            (Action::Reconcile(200), halted()),
+        ];
+        sim.play(&blocked).await;
+        assert_eq!(restarted_since(&before, &sim), ["db-1-0"]);
+        sim.play(&vec![(Action::EditSpec(UNBLOCK_OPERATOR), Expect::Ready)])
+            .await;
+        assert_eq!(restarted_since(&before, &sim), ["db-1-0"]);
     });
+
     let scenario = vec![
-        created(3),
-        (Do::Spec(CLOSE), End::Stalled("UpdateHalted")),
-        (Do::Spec(OPEN), End::Ready),
+        create_cluster(3),
+        (
+            Action::EditSpec(BLOCK_OPERATOR),
+            Expect::Stalled("UpdateHalted"),
+        ),
+        (Action::EditSpec(UNBLOCK_OPERATOR), Expect::Ready),
     ];
-    play_with_faults("closed to the operator", &scenario, some(1));
-    let alone = || End::Stalled("MemberOutOfReach");
+    play_with_faults(
+        "unreachable for the operator",
+        &scenario,
+        Faults::sparse_from_step(1),
+    );
+
+    let unreachable = || Expect::Stalled("MemberOutOfReach");
     let scenario = vec![
-        created(1),
-        (Do::Spec(CLOSE), alone()),
-        (Do::Spec(OPEN), End::Ready),
+        create_cluster(1),
+        (Action::EditSpec(BLOCK_OPERATOR), unreachable()),
+        (Action::EditSpec(UNBLOCK_OPERATOR), Expect::Ready),
     ];
-    play_with_faults("the only one is closed", &scenario, some(1));
+    play_with_faults(
+        "single member unreachable",
+        &scenario,
+        Faults::sparse_from_step(1),
+    );
+
     for replicas in [1, 3] {
-        let mut spec = sized(replicas);
-        CLOSE(&mut spec);
-        let scenario = vec![(Do::Create(spec), alone()), (Do::Spec(OPEN), End::Ready)];
-        play_with_faults("created closed", &scenario, some(0));
+        let mut spec = cluster_spec(replicas);
+        BLOCK_OPERATOR(&mut spec);
+        let scenario = vec![
+            (Action::CreateCluster(spec), unreachable()),
+            (Action::EditSpec(UNBLOCK_OPERATOR), Expect::Ready),
+        ];
+        play_with_faults(
+            "created unreachable",
+            &scenario,
+            Faults::sparse_from_step(0),
+        );
     }
 }
 
 #[test]
-fn a_missing_image_is_reported_for_new_members_too() {
-    let lacking = || End::Stalled("PodNotRunning");
+fn missing_image_is_reported_for_new_members() {
+    let not_running = || Expect::Stalled("PodNotRunning");
     for replicas in [1, 3] {
-        let mut spec = sized(replicas);
-        LOST(&mut spec);
-        let scenario = vec![(Do::Create(spec), lacking()), (Do::Spec(FOUND), End::Ready)];
-        play_with_faults("created without an image", &scenario, some(0));
+        let mut spec = cluster_spec(replicas);
+        USE_MISSING_IMAGE(&mut spec);
+        let scenario = vec![
+            (Action::CreateCluster(spec), not_running()),
+            (Action::EditSpec(USE_DEFAULT_IMAGE), Expect::Ready),
+        ];
+        play_with_faults(
+            "created without an image",
+            &scenario,
+            Faults::sparse_from_step(0),
+        );
     }
+
     let scenario = vec![
-        created(1),
-        (Do::Hand(|world| world.gone_image = Some("cairn")), End::Any),
-        (Do::Spec(replicas(3)), lacking()),
-        (Do::Hand(|world| world.gone_image = None), End::Ready),
+        create_cluster(1),
+        (
+            Action::Mutate(|world| world.unpullable_image = Some("cairn")),
+            Expect::Anything,
+        ),
+        (Action::ScaleTo(3), not_running()),
+        (
+            Action::Mutate(|world| world.unpullable_image = None),
+            Expect::Ready,
+        ),
     ];
-    play_with_faults("grows without an image", &scenario, some(2));
+    play_with_faults(
+        "grows without an image",
+        &scenario,
+        Faults::sparse_from_step(2),
+    );
 }
 
 #[test]
-fn a_change_reaches_members_that_do_not_run_without_it() {
+fn corrected_spec_reaches_failed_members() {
     // The spec is wrong from the creation on.
     for replicas in [1, 3] {
-        let mut spec = sized(replicas);
-        WRONG(&mut spec);
+        let mut spec = cluster_spec(replicas);
+        ADD_UNKNOWN_FLAG(&mut spec);
         let scenario = vec![
-            (Do::Create(spec), End::Stalled("InvalidExtraArgs")),
-            (Do::Spec(RIGHT), End::Ready),
+            (
+                Action::CreateCluster(spec),
+                Expect::Stalled("InvalidExtraArgs"),
+            ),
+            (Action::EditSpec(REMOVE_FLAGS), Expect::Ready),
         ];
-        play_with_faults("created with a wrong flag", &scenario, some(0));
+        play_with_faults(
+            "created with a wrong flag",
+            &scenario,
+            Faults::sparse_from_step(0),
+        );
     }
+
     // All members fail at once. There is no quorum, and the PodDisruptionBudget would allow no eviction.
     let scenario = vec![
-        created(3),
-        (Do::Hunger, End::Any),
-        (Do::Passes(20), End::Any),
-        (Do::Spec(ROOMY), End::Ready),
+        create_cluster(3),
+        (Action::OomKillServers, Expect::Anything),
+        (Action::Reconcile(20), Expect::Anything),
+        (Action::EditSpec(ENOUGH_MEMORY), Expect::Ready),
     ];
-    play_with_faults("all out of memory", &scenario, some(3));
+    play_with_faults("all out of memory", &scenario, Faults::sparse_from_step(3));
+
     // The update does not wait for a member whose PVC is gone, because no spec can fix it.
     let scenario = vec![
-        created(5),
-        (Do::Spec(WRONG), End::Stalled("InvalidExtraArgs")),
-        (Do::DeleteClaim("db-3"), End::Any),
-        (Do::DeletePod("db-3-0"), End::Any),
-        (Do::Spec(RIGHT), End::Ready),
+        create_cluster(5),
+        (
+            Action::EditSpec(ADD_UNKNOWN_FLAG),
+            Expect::Stalled("InvalidExtraArgs"),
+        ),
+        (Action::DeletePvc("db-3"), Expect::Anything),
+        (Action::DeletePod("db-3-0"), Expect::Anything),
+        (Action::EditSpec(REMOVE_FLAGS), Expect::Ready),
     ];
-    play_with_faults("wrong flag and lost disk", &scenario, some(4));
+    play_with_faults(
+        "wrong flag and lost disk",
+        &scenario,
+        Faults::sparse_from_step(4),
+    );
 }
 
 #[test]
-fn the_spec_holds_changes_back() {
-    let paused: Change = |spec| {
-        DEBUG(spec);
+fn pause_canary_and_soak_delay_updates() {
+    let pause_update: SpecEdit = |spec| {
+        LOG_DEBUG(spec);
         spec.update.paused = true;
     };
-    let canary: Change = |spec| {
+    let pause_after_canary: SpecEdit = |spec| {
         spec.update.paused = false;
         spec.update.canary.pause_after_canary = true;
     };
-    let soak: Change = |spec| {
+    let soak_for_an_hour: SpecEdit = |spec| {
         spec.update.canary.pause_after_canary = false;
         spec.update.canary.soak_seconds = 3600;
     };
+
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        expect_success(run.play(&vec![created(3)]).await);
-        let before = pods(&run);
-        expect_success(
-            run.play(&vec![(Do::Spec(paused), End::Rests("UpdatePaused"))])
-                .await,
-        );
-        assert_eq!(restarted(&before, &run).len(), 0);
-        expect_success(
-            run.play(&vec![(Do::Spec(canary), End::Rests("CanaryPaused"))])
-                .await,
-        );
-        assert_eq!(restarted(&before, &run), ["db-1-0"]);
-        let began = run.world.lock().now();
-        expect_success(
-            run.play(&vec![
-                (Do::Spec(soak), End::Any),
-                (Do::Passes(600), End::Any),
-            ])
-            .await,
-        );
-        assert_eq!(restarted(&before, &run), ["db-1-0"]);
-        expect_success(run.play(&vec![(Do::Passes(1), End::Ready)]).await);
-        assert_eq!(restarted(&before, &run).len(), 3);
-        let took = run.world.lock().now().duration_since(began);
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![create_cluster(3)]).await;
+        let before = pod_uids(&sim);
+        sim.play(&vec![(
+            Action::EditSpec(pause_update),
+            Expect::UpdateReason("UpdatePaused"),
+        )])
+        .await;
+        assert_eq!(restarted_since(&before, &sim).len(), 0);
+
+        sim.play(&vec![(
+            Action::EditSpec(pause_after_canary),
+            Expect::UpdateReason("CanaryPaused"),
+        )])
+        .await;
+        assert_eq!(restarted_since(&before, &sim), ["db-1-0"]);
+
+        let started_at = sim.world.lock().now();
+        sim.play(&vec![
+            (Action::EditSpec(soak_for_an_hour), Expect::Anything),
+            (Action::Reconcile(600), Expect::Anything),
+        ])
+        .await;
+        assert_eq!(restarted_since(&before, &sim), ["db-1-0"]);
+
+        sim.play(&vec![(Action::Reconcile(1), Expect::Ready)]).await;
+        assert_eq!(restarted_since(&before, &sim).len(), 3);
+        let took = sim.world.lock().now().duration_since(started_at);
         assert!(took.as_secs() > 3000, "{took}");
     });
 }
@@ -461,159 +583,189 @@ fn the_spec_holds_changes_back() {
 /// A revert to the settings that the other members still run skips the canary wait.
 #[test]
 fn a_revert_skips_the_canary_wait() {
-    let paused: Change = |spec| {
-        DEBUG(spec);
+    let paused: SpecEdit = |spec| {
+        LOG_DEBUG(spec);
         spec.update.canary.pause_after_canary = true;
     };
-    let soaking: Change = |spec| {
-        DEBUG(spec);
+    let soaking: SpecEdit = |spec| {
+        LOG_DEBUG(spec);
         spec.update.canary.soak_seconds = 36000;
     };
-    for (canary, trial) in [(paused, End::Rests("CanaryPaused")), (soaking, End::Any)] {
+
+    for (canary, canary_state) in [
+        (paused, Expect::UpdateReason("CanaryPaused")),
+        (soaking, Expect::Anything),
+    ] {
         let scenario = vec![
-            created(3),
-            (Do::Spec(canary), trial),
-            (Do::Passes(40), trial),
+            create_cluster(3),
+            (Action::EditSpec(canary), canary_state),
+            (Action::Reconcile(40), canary_state),
             // A further change that is no revert is tried on the same canary.
-            (Do::Spec(ROOMY), trial),
-            (Do::Passes(40), trial),
+            (Action::EditSpec(ENOUGH_MEMORY), canary_state),
+            (Action::Reconcile(40), canary_state),
             // A drained member returns with its old settings.
-            (Do::DeletePod("db-2-0"), trial),
-            (Do::Passes(10), trial),
+            (Action::DeletePod("db-2-0"), canary_state),
+            (Action::Reconcile(10), canary_state),
             (
-                Do::Spec(|spec| {
-                    INFO(spec);
+                Action::EditSpec(|spec| {
+                    LOG_INFO(spec);
                     spec.pod.resources = None;
                 }),
-                End::Any,
+                Expect::Anything,
             ),
-            (Do::Passes(40), End::Ready),
+            (Action::Reconcile(40), Expect::Ready),
         ];
-        play_with_faults("a canary that was wrong", &scenario, some(7));
+        play_with_faults("canary reverted", &scenario, Faults::sparse_from_step(7));
     }
 }
 
-/// The number of pods that have the change [`DEBUG`].
-fn debugging(run: &Run) -> usize {
-    let pods = run.world.lock().store.all("pods").into_iter();
-    let flags = pods.map(|pod| pod["spec"]["containers"][0]["args"].to_string());
+/// The number of pods that have the change [`LOG_DEBUG`].
+fn pods_logging_debug(sim: &Simulation) -> usize {
+    let flags = sim
+        .world
+        .lock()
+        .store
+        .all("pods")
+        .into_iter()
+        .map(|pod| pod["spec"]["containers"][0]["args"].to_string());
     flags.filter(|flags| flags.contains("debug")).count()
 }
 
 /// The volumes are local, so drained members wait for their nodes.
 #[test]
 fn a_paused_update_reaches_no_drained_member() {
-    let canary: Change = |spec| {
-        DEBUG(spec);
+    let canary: SpecEdit = |spec| {
+        LOG_DEBUG(spec);
         spec.update.canary.pause_after_canary = true;
     };
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        let held = || End::Rests("CanaryPaused");
+        let mut sim = Simulation::new(plan);
+        let canary_paused = || Expect::UpdateReason("CanaryPaused");
         let scenario = vec![
-            created(3),
-            (Do::Hand(World::keep_disks_on_nodes), End::Any),
-            (Do::Spec(canary), held()),
+            create_cluster(3),
+            (Action::Mutate(World::use_local_volumes), Expect::Anything),
+            (Action::EditSpec(canary), canary_paused()),
         ];
-        run.live(&scenario).await;
+        sim.play(&scenario).await;
         for pod in ["db-0-0", "db-1-0", "db-2-0"] {
             let scenario = vec![
-                (Do::Cordon(pod), End::Any),
-                (Do::DeletePod(pod), End::Any),
+                (Action::CordonNodeOf(pod), Expect::Anything),
+                (Action::DeletePod(pod), Expect::Anything),
                 // The update is not blamed for this, even on the canary.
-                (Do::Passes(100), End::Stalled("PodUnschedulable")),
-                (Do::Hand(World::uncordon_all), held()),
+                (Action::Reconcile(100), Expect::Stalled("PodUnschedulable")),
+                (Action::Mutate(World::uncordon_all), canary_paused()),
             ];
-            run.live(&scenario).await;
-            assert_eq!(debugging(&run), 1, "{}", run.story(pod));
+            sim.play(&scenario).await;
+            assert_eq!(pods_logging_debug(&sim), 1, "{}", sim.failure_report(pod));
         }
     });
 }
 
 /// The members on running nodes are updated while one still waits for its node.
 #[test]
-fn a_drained_member_does_not_block_the_update_of_others() {
+fn drained_member_blocks_no_other_update() {
     let mut scenario = vec![
-        created(3),
-        (Do::Hand(World::keep_disks_on_nodes), End::Any),
-        (Do::Cordon("db-0-0"), End::Any),
-        (Do::DeletePod("db-0-0"), End::Any),
-        (Do::Hunger, End::Any),
-        (Do::Passes(20), End::Any),
-        (Do::Spec(ROOMY), End::Any),
-        (Do::Passes(40), End::Any),
+        create_cluster(3),
+        (Action::Mutate(World::use_local_volumes), Expect::Anything),
+        (Action::CordonNodeOf("db-0-0"), Expect::Anything),
+        (Action::DeletePod("db-0-0"), Expect::Anything),
+        (Action::OomKillServers, Expect::Anything),
+        (Action::Reconcile(20), Expect::Anything),
+        (Action::EditSpec(ENOUGH_MEMORY), Expect::Anything),
+        (Action::Reconcile(40), Expect::Anything),
     ];
-    let run = play_to_end(&scenario);
-    let status = run.world.lock().cluster(NAME).unwrap().status.unwrap();
-    assert_eq!(status.ready_replicas, 2, "{}", run.story("no quorum"));
-    scenario.push((Do::Hand(World::uncordon_all), End::Ready));
-    play_with_faults("drained and out of memory", &scenario, some(6));
+    let sim = play_to_end(&scenario);
+    let status = sim.status();
+    assert_eq!(
+        status.ready_replicas,
+        2,
+        "{}",
+        sim.failure_report("no quorum")
+    );
+    scenario.push((Action::Mutate(World::uncordon_all), Expect::Ready));
+    play_with_faults(
+        "drained and out of memory",
+        &scenario,
+        Faults::sparse_from_step(6),
+    );
 }
 
 /// The replacement has the change, but the update of the next member still needs approval.
 #[test]
-fn a_canary_is_waited_for_also_when_another_member_is_replaced() {
-    let canary: Change = |spec| {
-        DEBUG(spec);
+fn canary_pause_survives_member_replacement() {
+    let canary: SpecEdit = |spec| {
+        LOG_DEBUG(spec);
         spec.update.canary.pause_after_canary = true;
     };
-    let apply: Change = |spec| spec.update.canary.pause_after_canary = false;
+    let approve: SpecEdit = |spec| spec.update.canary.pause_after_canary = false;
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        expect_success(run.play(&vec![created(3)]).await);
-        let before = pods(&run);
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![create_cluster(3)]).await;
+        let before = pod_uids(&sim);
         let scenario = vec![
-            (Do::Spec(canary), End::Rests("CanaryPaused")),
-            (Do::DeleteClaim("db-2"), End::Any),
-            (Do::DeletePod("db-2-0"), End::Rests("CanaryPaused")),
-            (Do::Passes(40), End::Rests("CanaryPaused")),
+            (
+                Action::EditSpec(canary),
+                Expect::UpdateReason("CanaryPaused"),
+            ),
+            (Action::DeletePvc("db-2"), Expect::Anything),
+            (
+                Action::DeletePod("db-2-0"),
+                Expect::UpdateReason("CanaryPaused"),
+            ),
+            (Action::Reconcile(40), Expect::UpdateReason("CanaryPaused")),
         ];
-        expect_success(run.play(&scenario).await);
-        assert_eq!(restarted(&before, &run), ["db-1-0", "db-3-0"]);
-        expect_success(run.play(&vec![(Do::Spec(apply), End::Ready)]).await);
-        assert_eq!(restarted(&before, &run).len(), 3);
+        sim.play(&scenario).await;
+        assert_eq!(restarted_since(&before, &sim), ["db-1-0", "db-3-0"]);
+        sim.play(&vec![(Action::EditSpec(approve), Expect::Ready)])
+            .await;
+        assert_eq!(restarted_since(&before, &sim).len(), 3);
     });
 }
 
 #[test]
-fn no_member_gets_a_quota_that_its_data_exceed() {
-    let tight: Change = |spec| {
+fn quota_below_data_size_is_refused() {
+    let quota_512_mib: SpecEdit = |spec| {
         spec.etcd.quota_backend_bytes = Some(Quantity("512Mi".into()));
     };
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        expect_success(run.play(&vec![created(3)]).await);
-        let before = pods(&run);
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![create_cluster(3)]).await;
+        let before = pod_uids(&sim);
         let scenario = vec![
-            (Do::Free("db-0", 700), End::Any),
-            (Do::Spec(tight), End::Stalled("QuotaTooSmall")),
-            (Do::Passes(40), End::Stalled("QuotaTooSmall")),
+            (Action::FragmentMib("db-0", 700), Expect::Anything),
+            (
+                Action::EditSpec(quota_512_mib),
+                Expect::Stalled("QuotaTooSmall"),
+            ),
+            (Action::Reconcile(40), Expect::Stalled("QuotaTooSmall")),
         ];
-        expect_success(run.play(&scenario).await);
-        assert_eq!(restarted(&before, &run).len(), 0);
-        let scenario = vec![(Do::Annotate(DEFRAGMENT, Some("now")), End::Ready)];
-        expect_success(run.play(&scenario).await);
-        assert_eq!(restarted(&before, &run).len(), 3);
+        sim.play(&scenario).await;
+        assert_eq!(restarted_since(&before, &sim).len(), 0);
+        let scenario = vec![(Action::Annotate(DEFRAGMENT, Some("now")), Expect::Ready)];
+        sim.play(&scenario).await;
+        assert_eq!(restarted_since(&before, &sim).len(), 3);
     });
 }
 
 #[test]
 fn members_are_restarted_on_request() {
     let scenario = vec![
-        created(3),
-        (Do::Annotate(RESTART, Some("today")), End::Ready),
+        create_cluster(3),
+        (Action::Annotate(RESTART, Some("today")), Expect::Ready),
     ];
-    play_with_faults("restart", &scenario, some(1));
+    play_with_faults("restart", &scenario, Faults::sparse_from_step(1));
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        expect_success(run.play(&vec![created(3)]).await);
-        for (asked, count) in [(Some("today"), 3), (None, 0), (Some("tomorrow"), 3)] {
-            let before = pods(&run);
-            expect_success(
-                run.play(&vec![(Do::Annotate(RESTART, asked), End::Ready)])
-                    .await,
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![create_cluster(3)]).await;
+        for (request, expected_restarts) in [(Some("today"), 3), (None, 0), (Some("tomorrow"), 3)] {
+            let before = pod_uids(&sim);
+            sim.play(&vec![(Action::Annotate(RESTART, request), Expect::Ready)])
+                .await;
+            assert_eq!(
+                restarted_since(&before, &sim).len(),
+                expected_restarts,
+                "{request:?}"
             );
-            assert_eq!(restarted(&before, &run).len(), count, "{asked:?}");
         }
     });
 }
@@ -621,30 +773,35 @@ fn members_are_restarted_on_request() {
 #[test]
 fn a_new_operator_restarts_no_member() {
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        expect_success(run.play(&vec![created(3)]).await);
-        let before = pods(&run);
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![create_cluster(3)]).await;
+        let before = pod_uids(&sim);
+
         let newer = Settings {
             server_image: "elsewhere/cairn".into(),
             version: "0.2.0".into(),
-            ..settings()
+            ..operator_settings()
         };
-        run.context = Run::operator_with(&run.world, plan, newer);
-        expect_success(
-            run.play(&vec![(Do::Passes(60), End::Rests("RestartPending"))])
-                .await,
-        );
-        expect_success(
-            run.play(&vec![(Do::WipeStatus, End::Rests("RestartPending"))])
-                .await,
-        );
-        assert_eq!(restarted(&before, &run).len(), 0);
+        sim.context = Simulation::new_operator_with_settings(&sim.world, plan, newer);
+        sim.play(&vec![(
+            Action::Reconcile(60),
+            Expect::UpdateReason("RestartPending"),
+        )])
+        .await;
+        sim.play(&vec![(
+            Action::WipeStatus,
+            Expect::UpdateReason("RestartPending"),
+        )])
+        .await;
+        assert_eq!(restarted_since(&before, &sim).len(), 0);
+
         // The user's next change also applies the pending one.
-        expect_success(
-            run.play(&vec![(Do::Spec(DEBUG), End::Rests("AllMembersUpdated"))])
-                .await,
-        );
-        for pod in run.world.lock().store.all("pods") {
+        sim.play(&vec![(
+            Action::EditSpec(LOG_DEBUG),
+            Expect::UpdateReason("AllMembersUpdated"),
+        )])
+        .await;
+        for pod in sim.world.lock().store.all("pods") {
             let image = &pod["spec"]["containers"][0]["image"];
             assert_eq!(image, "elsewhere/cairn:0.1.0");
         }
@@ -652,54 +809,67 @@ fn a_new_operator_restarts_no_member() {
 }
 
 /// Replaces the operator with one that uses this server image.
-fn install(run: &mut Run, server_image: &str) {
+fn install_operator(sim: &mut Simulation, server_image: &str) {
     let other = Settings {
         server_image: server_image.into(),
-        ..settings()
+        ..operator_settings()
     };
-    run.context = Run::operator_with(&run.world, plan, other);
+    sim.context = Simulation::new_operator_with_settings(&sim.world, plan, other);
 }
 
 #[test]
-fn members_whose_image_is_not_there_take_the_one_of_the_next_operator() {
+fn new_operator_image_fixes_missing_image() {
     runtime().block_on(async {
         for replicas in [1, 3] {
-            let mut run = Run::new(plan);
-            install(&mut run, NO_IMAGE);
-            run.live(&vec![(Do::Create(sized(replicas)), End::Any)])
+            let mut sim = Simulation::new(plan);
+            install_operator(&mut sim, MISSING_IMAGE);
+            sim.play(&vec![(
+                Action::CreateCluster(cluster_spec(replicas)),
+                Expect::Anything,
+            )])
+            .await;
+            sim.play(&vec![(Action::Reconcile(100), Expect::Anything)])
                 .await;
-            run.live(&vec![(Do::Passes(100), End::Any)]).await;
-            assert_eq!(run.world.lock().counts(), (0, 0));
-            install(&mut run, "cairn");
-            run.live(&vec![(Do::Passes(1), End::Ready)]).await;
+            assert_eq!(sim.world.lock().voters_and_learners(), (0, 0));
+            install_operator(&mut sim, "cairn");
+            sim.play(&vec![(Action::Reconcile(1), Expect::Ready)]).await;
         }
     });
 }
 
 /// For example, the registry moves, and then a node is drained.
 #[test]
-fn only_a_member_that_lost_its_pod_takes_the_image_of_the_next_operator() {
+fn new_operator_image_reaches_only_recreated_pods() {
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        run.live(&vec![created(3)]).await;
-        let before = pods(&run);
-        run.world.lock().gone_image = Some("cairn:");
-        install(&mut run, "elsewhere/cairn");
-        let pending = || End::Rests("RestartPending");
-        run.live(&vec![(Do::Passes(60), pending())]).await;
-        assert_eq!(restarted(&before, &run).len(), 0);
-        run.live(&vec![(Do::DeletePod("db-1-0"), pending())]).await;
-        run.live(&vec![(Do::Passes(60), End::Ready)]).await;
-        assert_eq!(restarted(&before, &run), ["db-1-0"]);
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![create_cluster(3)]).await;
+        let before = pod_uids(&sim);
+        sim.world.lock().unpullable_image = Some("cairn:");
+        install_operator(&mut sim, "elsewhere/cairn");
+        let pending = || Expect::UpdateReason("RestartPending");
+        sim.play(&vec![(Action::Reconcile(60), pending())]).await;
+        assert_eq!(restarted_since(&before, &sim).len(), 0);
+        sim.play(&vec![(Action::DeletePod("db-1-0"), pending())])
+            .await;
+        sim.play(&vec![(Action::Reconcile(60), Expect::Ready)])
+            .await;
+        assert_eq!(restarted_since(&before, &sim), ["db-1-0"]);
+
         // All members lose their pods, so there is no quorum to query.
-        let asleep = (Do::Spec(|spec| spec.hibernated = true), End::Asleep);
-        let awake = (Do::Spec(|spec| spec.hibernated = false), End::Ready);
-        run.live(&vec![asleep, awake]).await;
+        let hibernate = (
+            Action::EditSpec(|spec| spec.hibernated = true),
+            Expect::Hibernated,
+        );
+        let wake_up = (
+            Action::EditSpec(|spec| spec.hibernated = false),
+            Expect::Ready,
+        );
+        sim.play(&vec![hibernate, wake_up]).await;
     });
 }
 
 /// A window of ten minutes at half past each hour.
-pub const WINDOWS: Change = |spec| {
+pub const SET_HOURLY_WINDOW: SpecEdit = |spec| {
     spec.maintenance_windows = vec![MaintenanceWindow {
         schedule: "30 * * * *".into(),
         time_zone: None,
@@ -707,92 +877,110 @@ pub const WINDOWS: Change = |spec| {
     }];
 };
 
-/// Whether a window of [`WINDOWS`] is open in the model.
-pub fn is_open(run: &Run) -> bool {
-    let minute = run.world.lock().now().as_second() / 60 % 60;
+/// Whether a window of [`SET_HOURLY_WINDOW`] is open in the model.
+pub fn is_window_open(sim: &Simulation) -> bool {
+    let minute = sim.world.lock().now().as_second() / 60 % 60;
     (30..40).contains(&minute)
 }
 
 #[test]
-fn what_a_new_operator_adds_comes_in_a_maintenance_window() {
+fn operator_upgrade_restarts_in_maintenance_window() {
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        expect_success(
-            run.play(&vec![created(3), (Do::Spec(WINDOWS), End::Ready)])
-                .await,
-        );
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![
+            create_cluster(3),
+            (Action::EditSpec(SET_HOURLY_WINDOW), Expect::Ready),
+        ])
+        .await;
+
         let newer = Settings {
             server_image: "elsewhere/cairn".into(),
-            ..settings()
+            ..operator_settings()
         };
-        run.context = Run::operator_with(&run.world, plan, newer);
-        let before = pods(&run);
-        let mut count = 0;
-        while count < 3 {
-            run.pass().await;
-            let now = restarted(&before, &run).len();
-            assert!(now == count || is_open(&run), "{}", run.story("too early"));
-            count = now;
-            let hour = run.world.lock().tick < 3600 / 5;
-            assert!(hour, "{}", run.story("the window went by"));
+        sim.context = Simulation::new_operator_with_settings(&sim.world, plan, newer);
+
+        let before = pod_uids(&sim);
+        let mut restarts = 0;
+        while restarts < 3 {
+            sim.reconcile().await;
+            let restarts_now = restarted_since(&before, &sim).len();
+            assert!(
+                restarts_now == restarts || is_window_open(&sim),
+                "{}",
+                sim.failure_report("too early")
+            );
+            restarts = restarts_now;
+            let is_first_hour = sim.world.lock().tick < 3600 / TICK_SECONDS.unsigned_abs();
+            assert!(
+                is_first_hour,
+                "{}",
+                sim.failure_report("the window went by")
+            );
         }
-        expect_success(
-            run.play(&vec![(Do::Passes(1), End::Rests("AllMembersUpdated"))])
-                .await,
-        );
+        sim.play(&vec![(
+            Action::Reconcile(1),
+            Expect::UpdateReason("AllMembersUpdated"),
+        )])
+        .await;
     });
 }
 
 #[test]
-fn changes_wait_for_a_window_where_the_spec_says_so() {
-    let waiting: Change = |spec| {
-        WINDOWS(spec);
+fn only_in_windows_delays_updates() {
+    let update_in_window: SpecEdit = |spec| {
+        SET_HOURLY_WINDOW(spec);
         spec.update.only_in_windows = true;
-        DEBUG(spec);
+        LOG_DEBUG(spec);
     };
+
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        expect_success(run.play(&vec![created(3)]).await);
-        let before = pods(&run);
-        expect_success(
-            run.play(&vec![(Do::Spec(waiting), End::Rests("AwaitingWindow"))])
-                .await,
-        );
-        assert_eq!(restarted(&before, &run).len(), 0);
-        while !is_open(&run) {
-            run.pass().await;
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![create_cluster(3)]).await;
+        let before = pod_uids(&sim);
+        sim.play(&vec![(
+            Action::EditSpec(update_in_window),
+            Expect::UpdateReason("AwaitingWindow"),
+        )])
+        .await;
+        assert_eq!(restarted_since(&before, &sim).len(), 0);
+
+        while !is_window_open(&sim) {
+            sim.reconcile().await;
         }
-        assert_eq!(restarted(&before, &run).len(), 0);
-        expect_success(run.play(&vec![(Do::Passes(1), End::Ready)]).await);
-        assert_eq!(restarted(&before, &run).len(), 3);
+        assert_eq!(restarted_since(&before, &sim).len(), 0);
+        sim.play(&vec![(Action::Reconcile(1), Expect::Ready)]).await;
+        assert_eq!(restarted_since(&before, &sim).len(), 3);
+
         // A requested restart does not wait for a window.
-        while is_open(&run) {
-            run.pass().await;
+        while is_window_open(&sim) {
+            sim.reconcile().await;
         }
-        expect_success(
-            run.play(&vec![(Do::Spec(INFO), End::Rests("AwaitingWindow"))])
-                .await,
-        );
-        expect_success(
-            run.play(&vec![(Do::Annotate(RESTART, Some("now")), End::Ready)])
-                .await,
-        );
-        assert!(!is_open(&run));
+        sim.play(&vec![(
+            Action::EditSpec(LOG_INFO),
+            Expect::UpdateReason("AwaitingWindow"),
+        )])
+        .await;
+        sim.play(&vec![(
+            Action::Annotate(RESTART, Some("now")),
+            Expect::Ready,
+        )])
+        .await;
+        assert!(!is_window_open(&sim));
     });
 }
 
 #[test]
-fn a_status_wiped_in_the_middle_of_a_change_is_no_harm() {
+fn status_wipe_during_update_converges() {
     for passes in 1..60 {
         let scenario = vec![
-            created(3),
+            create_cluster(3),
             (
-                Do::Spec(|spec| spec.version = Some("0.2.0".into())),
-                End::Any,
+                Action::EditSpec(|spec| spec.version = Some("0.2.0".into())),
+                Expect::Anything,
             ),
-            (Do::Passes(passes), End::Any),
-            (Do::WipeStatus, End::Ready),
+            (Action::Reconcile(passes), Expect::Anything),
+            (Action::WipeStatus, Expect::Ready),
         ];
-        expect_success(play(&scenario, plan));
+        play_to_end(&scenario);
     }
 }

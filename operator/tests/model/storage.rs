@@ -1,203 +1,245 @@
 //! Volumes whose size or StorageClass differs from the spec.
 
 use crds::{
-    EtcdClusterSpec,
     cluster::{AntiAffinity, LogLevel},
     status::condition,
 };
-use planner::names::{DEFRAGMENT, REPLACE, RETIRED_BY};
+use planner::{
+    names::{DEFRAGMENT, REPLACE, RETIRED_BY},
+    plan::plan,
+};
 use serde_json::{Value, json};
 
 use crate::model::{
-    Do, End, Run, Scenario, created, from, moments, plan, play, play_to_end, play_with_faults,
-    replicas,
-    roll::Change,
-    runtime, sized, some,
-    world::{NAMESPACE, World, text},
+    faults::{Faults, play_with_faults, sample_of},
+    scenario::{Action, Expect, Scenario, ScenarioStep, SpecEdit, cluster_spec, create_cluster},
+    simulation::{Simulation, final_members, play_to_end, runtime},
+    world::{NAMESPACE, World, string_of},
 };
 
-const LARGER: fn(&mut EtcdClusterSpec) = |spec| spec.storage.size.0 = "16Gi".into();
-const SMALLER: fn(&mut EtcdClusterSpec) = |spec| spec.storage.size.0 = "4Gi".into();
-const ELASTIC: fn(&mut EtcdClusterSpec) = |spec| {
+const GROW_TO_16_GI: SpecEdit = |spec| spec.storage.size.0 = "16Gi".into();
+const SHRINK_TO_4_GI: SpecEdit = |spec| spec.storage.size.0 = "4Gi".into();
+const USE_EXPANDABLE_CLASS: SpecEdit = |spec| {
     spec.storage.storage_class_name = Some("elastic".into());
 };
 
 /// Plays a scenario and returns each final member with the StorageClass and size of its PVC.
-fn disks(scenario: &Scenario) -> Vec<(String, String, String)> {
+fn final_pvcs(scenario: &Scenario) -> Vec<(String, String, String)> {
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        run.live(scenario).await;
-        let world = run.world.lock();
-        let names = world.names().into_iter();
-        let disks = names.map(|name| {
-            let claim = world.store.get("persistentvolumeclaims", NAMESPACE, &name);
-            let spec = &claim.unwrap()["spec"];
-            let text = |value: &Value| value.as_str().unwrap().to_owned();
-            let size = text(&spec["resources"]["requests"]["storage"]);
-            (name, text(&spec["storageClassName"]), size)
-        });
-        disks.collect()
+        let mut sim = Simulation::new(plan);
+        sim.play(scenario).await;
+        let world = sim.world.lock();
+        world
+            .member_names()
+            .into_iter()
+            .map(|name| {
+                let pvc = world.store.pvc(&name);
+                let spec = &pvc.unwrap()["spec"];
+                let size = string_of(&spec["resources"]["requests"]["storage"]);
+                (name, string_of(&spec["storageClassName"]), size)
+            })
+            .collect()
     })
 }
 
-fn all(members: &[&str], class: &str, size: &str) -> Vec<(String, String, String)> {
+fn expected_pvcs(members: &[&str], class: &str, size: &str) -> Vec<(String, String, String)> {
     let members = members.iter();
     let disk = |name: &&str| ((*name).to_owned(), class.to_owned(), size.to_owned());
     members.map(disk).collect()
 }
 
 #[test]
-fn claims_grow_where_their_class_lets_them() {
-    let mut spec = sized(3);
-    ELASTIC(&mut spec);
+fn expandable_pvcs_grow_in_place() {
+    let mut spec = cluster_spec(3);
+    USE_EXPANDABLE_CLASS(&mut spec);
     let scenario = vec![
-        (Do::Create(spec), End::Ready),
-        (Do::Spec(LARGER), End::Ready),
+        (Action::CreateCluster(spec), Expect::Ready),
+        (Action::EditSpec(GROW_TO_16_GI), Expect::Ready),
     ];
-    let same = ["db-0", "db-1", "db-2"];
-    assert_eq!(disks(&scenario), all(&same, "elastic", "16Gi"));
-    play_with_faults("storage grows", &scenario, from(1));
+    let original_members = ["db-0", "db-1", "db-2"];
+    assert_eq!(
+        final_pvcs(&scenario),
+        expected_pvcs(&original_members, "elastic", "16Gi")
+    );
+    play_with_faults("storage grows", &scenario, Faults::from_step(1));
 }
 
 #[test]
-fn members_move_to_other_disks_one_after_the_other() {
-    let moved = ["db-3", "db-4", "db-5"];
+fn storage_change_replaces_members_in_turn() {
+    let new_members = ["db-3", "db-4", "db-5"];
     for (change, class, size) in [
-        (ELASTIC, "elastic", "8Gi"),
-        (SMALLER, "standard", "4Gi"),
+        (USE_EXPANDABLE_CLASS, "elastic", "8Gi"),
+        (SHRINK_TO_4_GI, "standard", "4Gi"),
         // This StorageClass does not allow expansion.
-        (LARGER, "standard", "16Gi"),
+        (GROW_TO_16_GI, "standard", "16Gi"),
     ] {
-        let scenario = vec![created(3), (Do::Spec(change), End::Ready)];
-        assert_eq!(disks(&scenario), all(&moved, class, size));
-        play_with_faults("other disks", &scenario, some(1));
+        let scenario = vec![create_cluster(3), (Action::EditSpec(change), Expect::Ready)];
+        assert_eq!(
+            final_pvcs(&scenario),
+            expected_pvcs(&new_members, class, size)
+        );
+        play_with_faults("storage changed", &scenario, Faults::sparse_from_step(1));
     }
-    let scenario = vec![created(1), (Do::Spec(SMALLER), End::Ready)];
-    assert_eq!(disks(&scenario), all(&["db-1"], "standard", "4Gi"));
-    play_with_faults("another disk", &scenario, some(1));
+
+    let scenario = vec![
+        create_cluster(1),
+        (Action::EditSpec(SHRINK_TO_4_GI), Expect::Ready),
+    ];
+    assert_eq!(
+        final_pvcs(&scenario),
+        expected_pvcs(&["db-1"], "standard", "4Gi")
+    );
+    play_with_faults(
+        "storage of a single member changed",
+        &scenario,
+        Faults::sparse_from_step(1),
+    );
 }
 
 #[test]
-fn a_change_of_mind_about_disks_ends_as_the_spec_says() {
-    const BACK: fn(&mut EtcdClusterSpec) = |spec| spec.storage.size.0 = "8Gi".into();
-    for passes in moments(150, 7) {
+fn reverted_storage_change_converges() {
+    const REVERT_TO_8_GI: SpecEdit = |spec| spec.storage.size.0 = "8Gi".into();
+    for passes in sample_of((1..150).step_by(7)) {
         let scenario = vec![
-            created(3),
-            (Do::Spec(SMALLER), End::Any),
-            (Do::Passes(passes), End::Any),
-            (Do::Spec(BACK), End::Ready),
+            create_cluster(3),
+            (Action::EditSpec(SHRINK_TO_4_GI), Expect::Anything),
+            (Action::Reconcile(passes), Expect::Anything),
+            (Action::EditSpec(REVERT_TO_8_GI), Expect::Ready),
         ];
-        let mut sizes = disks(&scenario).into_iter().map(|(_, _, size)| size);
-        assert!(sizes.all(|size| size == "8Gi"), "after {passes} passes");
+        assert!(
+            final_pvcs(&scenario)
+                .into_iter()
+                .map(|(_, _, size)| size)
+                .all(|size| size == "8Gi"),
+            "after {passes} passes"
+        );
     }
 }
 
 /// Its record still says `hold`, and the operation that removed it is lost with the status.
 #[test]
-fn a_new_member_whose_pvc_is_retired_does_not_join_any_more() {
-    fn claim(world: &World) -> Option<Value> {
-        let claim = world.store.get("persistentvolumeclaims", NAMESPACE, "db-3");
-        claim.map(|claim| claim.as_ref().clone())
+fn new_member_with_retired_pvc_never_joins() {
+    fn new_pvc(world: &World) -> Option<Value> {
+        let pvc = world.store.pvc("db-3");
+        pvc.map(|pvc| pvc.as_ref().clone())
     }
     let is_retired: fn(&World) -> bool = |world| {
-        claim(world).is_some_and(|claim| claim["metadata"]["annotations"][RETIRED_BY].is_string())
+        new_pvc(world).is_some_and(|pvc| pvc["metadata"]["annotations"][RETIRED_BY].is_string())
     };
-    let forget_and_grow: fn(&mut World) = |world| {
+    let wipe_status_and_scale_out: fn(&mut World) = |world| {
         let record = world.store.get("configmaps", NAMESPACE, "db-3").unwrap();
-        assert!(text(&record["data"]["record.json"]).contains("hold"));
+        assert!(string_of(&record["data"]["record.json"]).contains("hold"));
         world
             .store
             .change("etcdclusters", NAMESPACE, "db", |cluster| {
                 (cluster["status"], cluster["spec"]["replicas"]) = (json!({}), json!(5));
             });
     };
+
     let scenario = vec![
-        created(3),
+        create_cluster(3),
         (
-            Do::Spec(replicas(5)),
-            End::When(|world| claim(world).is_some()),
+            Action::ScaleTo(5),
+            Expect::Until(|world| new_pvc(world).is_some()),
         ),
-        (Do::Spec(replicas(3)), End::When(is_retired)),
-        (Do::Hand(forget_and_grow), End::Ready),
+        (Action::ScaleTo(3), Expect::Until(is_retired)),
+        (Action::Mutate(wipe_status_and_scale_out), Expect::Ready),
     ];
-    let names = play_to_end(&scenario).world.lock().names();
+    let names = final_members(&scenario);
     assert!(!names.contains(&"db-3".to_owned()), "{names:?}");
 }
 
 /// A PVC of a StorageClass that does not exist is never bound, so its member has not started.
 #[test]
 fn a_wrong_storage_class_can_be_corrected() {
-    let wrong: fn(&mut EtcdClusterSpec) = |spec| {
+    let misspell_class: SpecEdit = |spec| {
         spec.storage.storage_class_name = Some("elastik".into());
     };
-    let unset: fn(&mut EtcdClusterSpec) = |spec| spec.storage.storage_class_name = None;
-    let mut spec = sized(3);
-    wrong(&mut spec);
-    for (right, class) in [(ELASTIC, "elastic"), (unset, "standard")] {
+    let unset: SpecEdit = |spec| spec.storage.storage_class_name = None;
+    let mut spec = cluster_spec(3);
+    misspell_class(&mut spec);
+    for (correction, class) in [(USE_EXPANDABLE_CLASS, "elastic"), (unset, "standard")] {
         let scenario = vec![
-            (Do::Create(spec.clone()), End::Any),
-            (Do::Passes(30), End::Any),
-            (Do::Spec(right), End::Ready),
+            (Action::CreateCluster(spec.clone()), Expect::Anything),
+            (Action::Reconcile(30), Expect::Anything),
+            (Action::EditSpec(correction), Expect::Ready),
         ];
-        let first = ["db-0", "db-1", "db-2"];
-        assert_eq!(disks(&scenario), all(&first, class, "8Gi"));
-        play_with_faults("a new cluster's class corrected", &scenario, some(2));
+        let original_members = ["db-0", "db-1", "db-2"];
+        assert_eq!(
+            final_pvcs(&scenario),
+            expected_pvcs(&original_members, class, "8Gi")
+        );
+        play_with_faults(
+            "a new cluster's class corrected",
+            &scenario,
+            Faults::sparse_from_step(2),
+        );
     }
+
     let scenario = vec![
-        created(3),
-        (Do::Spec(wrong), End::Any),
-        (Do::Passes(60), End::Any),
-        (Do::Spec(ELASTIC), End::Ready),
+        create_cluster(3),
+        (Action::EditSpec(misspell_class), Expect::Anything),
+        (Action::Reconcile(60), Expect::Anything),
+        (Action::EditSpec(USE_EXPANDABLE_CLASS), Expect::Ready),
     ];
-    let moved = ["db-3", "db-4", "db-5"];
-    assert_eq!(disks(&scenario), all(&moved, "elastic", "8Gi"));
-    play_with_faults("a class corrected", &scenario, some(3));
+    let new_members = ["db-3", "db-4", "db-5"];
+    assert_eq!(
+        final_pvcs(&scenario),
+        expected_pvcs(&new_members, "elastic", "8Gi")
+    );
+    play_with_faults("a class corrected", &scenario, Faults::sparse_from_step(3));
+
     // After the revert, the replacement members are not needed.
     let scenario = vec![
-        created(3),
-        (Do::Spec(wrong), End::Any),
-        (Do::Passes(60), End::Any),
-        (Do::Spec(unset), End::Ready),
+        create_cluster(3),
+        (Action::EditSpec(misspell_class), Expect::Anything),
+        (Action::Reconcile(60), Expect::Anything),
+        (Action::EditSpec(unset), Expect::Ready),
     ];
-    let same = ["db-0", "db-1", "db-2"];
-    assert_eq!(disks(&scenario), all(&same, "standard", "8Gi"));
+    let original_members = ["db-0", "db-1", "db-2"];
+    assert_eq!(
+        final_pvcs(&scenario),
+        expected_pvcs(&original_members, "standard", "8Gi")
+    );
 }
 
 /// The API server accepts an expansion that the CSI driver does not complete.
 #[test]
 fn a_stalled_pvc_resize_is_reported() {
-    let mut spec = sized(3);
-    ELASTIC(&mut spec);
-    let small: fn(&mut World) = |world| {
+    let mut spec = cluster_spec(3);
+    USE_EXPANDABLE_CLASS(&mut spec);
+    let leave_resize_pending: fn(&mut World) = |world| {
         world
             .store
-            .change("persistentvolumeclaims", NAMESPACE, "db-1", |claim| {
-                let waits = "a pod has to restart";
-                let condition = json!({ "type": "FileSystemResizePending", "status": "True", "message": waits });
-                claim["status"] = json!({ "capacity": { "storage": "8Gi" }, "conditions": [condition] });
+            .change("persistentvolumeclaims", NAMESPACE, "db-1", |pvc| {
+                let message = "a pod has to restart";
+                let condition = json!({ "type": "FileSystemResizePending", "status": "True", "message": message });
+                pvc["status"] = json!({ "capacity": { "storage": "8Gi" }, "conditions": [condition] });
             });
     };
-    let grown: fn(&mut World) = |world| {
+    let finish_resize: fn(&mut World) = |world| {
         world
             .store
-            .change("persistentvolumeclaims", NAMESPACE, "db-1", |claim| {
-                claim["status"] = json!({ "capacity": { "storage": "16Gi" } });
+            .change("persistentvolumeclaims", NAMESPACE, "db-1", |pvc| {
+                pvc["status"] = json!({ "capacity": { "storage": "16Gi" } });
             });
     };
+
     runtime().block_on(async {
-        let mut run = Run::new(plan);
+        let mut sim = Simulation::new(plan);
         let scenario = vec![
-            (Do::Create(spec), End::Ready),
-            (Do::Hand(small), End::Ready),
+            (Action::CreateCluster(spec), Expect::Ready),
+            (Action::Mutate(leave_resize_pending), Expect::Ready),
             // An expansion may take a while.
-            (Do::Spec(LARGER), End::Ready),
-            (Do::Passes(130), End::Stalled("DiskNotGrown")),
+            (Action::EditSpec(GROW_TO_16_GI), Expect::Ready),
+            (Action::Reconcile(130), Expect::Stalled("DiskNotGrown")),
         ];
-        run.live(&scenario).await;
-        let condition = run.world.lock().condition(condition::STALLED);
-        let why = "FileSystemResizePending: a pod has to restart";
-        assert!(condition.message.contains(why), "{}", condition.message);
-        run.live(&vec![(Do::Hand(grown), End::Ready)]).await;
+        sim.play(&scenario).await;
+        let condition = sim.world.lock().condition(condition::STALLED);
+        let hint = "FileSystemResizePending: a pod has to restart";
+        assert!(condition.message.contains(hint), "{}", condition.message);
+        sim.play(&vec![(Action::Mutate(finish_resize), Expect::Ready)])
+            .await;
     });
 }
 
@@ -205,49 +247,54 @@ fn a_stalled_pvc_resize_is_reported() {
 /// drained.
 #[test]
 fn unschedulable_new_members_block_nothing_else() {
-    let mut spec = sized(3);
-    ELASTIC(&mut spec);
-    let full: fn(&mut World) = |world| {
-        for node in 0..7 {
-            world.cordon(&format!("node-{node}"), true);
-        }
-    };
-    let fill: fn(&mut World) = |world| world.space("db-0").0.fill(950, 100);
-    let empty: fn(&mut World) = |world| world.space("db-0").0.fill(100, 950);
+    let mut spec = cluster_spec(3);
+    USE_EXPANDABLE_CLASS(&mut spec);
+
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        let mut play = async |steps: Vec<(Do, End)>| {
-            run.live(&steps).await;
-            let world = run.world.lock();
-            let claims = world.store.all("persistentvolumeclaims").into_iter();
-            let sizes =
-                claims.map(|claim| text(&claim["spec"]["resources"]["requests"]["storage"]));
+        let mut sim = Simulation::new(plan);
+        let mut play_and_observe = async |steps: Vec<ScenarioStep>| {
+            sim.play(&steps).await;
+            let world = sim.world.lock();
+            let sizes = world
+                .store
+                .all("persistentvolumeclaims")
+                .into_iter()
+                .map(|pvc| string_of(&pvc["spec"]["resources"]["requests"]["storage"]));
             let budgets = world.store.all("poddisruptionbudgets");
-            let kept = budgets[0]["spec"]["minAvailable"].clone();
+            let min_available = budgets[0]["spec"]["minAvailable"].clone();
             (
                 world.condition(condition::STALLED).message,
                 sizes.collect::<Vec<String>>(),
-                kept,
+                min_available,
             )
         };
-        let waits = vec![
-            (Do::Create(spec), End::Ready),
-            (Do::Hand(full), End::Any),
-            (Do::Spec(replicas(5)), End::Stalled("PodUnschedulable")),
-            (Do::Spec(LARGER), End::Any),
-            (Do::Passes(20), End::Stalled("PodUnschedulable")),
+
+        let scale_out_without_nodes = vec![
+            (Action::CreateCluster(spec), Expect::Ready),
+            (Action::Mutate(World::cordon_all), Expect::Anything),
+            (Action::ScaleTo(5), Expect::Stalled("PodUnschedulable")),
+            (Action::EditSpec(GROW_TO_16_GI), Expect::Anything),
+            (Action::Reconcile(20), Expect::Stalled("PodUnschedulable")),
         ];
-        let (message, sizes, kept) = play(waits).await;
+        let (message, sizes, min_available) = play_and_observe(scale_out_without_nodes).await;
         assert!(
             message.contains("db-3 is not scheduled: no node has room"),
             "{message}"
         );
         assert_eq!(sizes, ["16Gi"; 5]);
-        assert_eq!(kept, 2);
-        play(vec![(Do::Hand(fill), End::Stalled("NoSpace"))]).await;
-        play(vec![
-            (Do::Hand(empty), End::Any),
-            (Do::Hand(World::uncordon_all), End::Ready),
+        assert_eq!(min_available, 2);
+
+        play_and_observe(vec![(
+            Action::Mutate(World::fill_quota_with_live_keys),
+            Expect::Stalled("NoSpace"),
+        )])
+        .await;
+        play_and_observe(vec![
+            (
+                Action::Mutate(World::fill_quota_with_history),
+                Expect::Anything,
+            ),
+            (Action::Mutate(World::uncordon_all), Expect::Ready),
         ])
         .await;
     });
@@ -256,109 +303,137 @@ fn unschedulable_new_members_block_nothing_else() {
 /// One of two new members has a node and waits for the other. A restarted member could lose its node to the unscheduled
 /// one. So updates wait, and the condition says how to apply them first.
 #[test]
-fn no_member_is_restarted_while_a_new_one_is_unschedulable() {
-    let four: fn(&mut World) = |world| world.keep_nodes(4);
-    let debug: Change = |spec| spec.etcd.log_level = LogLevel::Debug;
-    let mut spec = sized(3);
+fn unschedulable_new_member_blocks_restarts() {
+    let leave_four_nodes: fn(&mut World) = |world| world.limit_schedulable_nodes(4);
+    let log_debug: SpecEdit = |spec| spec.etcd.log_level = LogLevel::Debug;
+    let mut spec = cluster_spec(3);
     spec.pod.anti_affinity = AntiAffinity::Required;
     let mut scenario = vec![
-        (Do::Create(spec), End::Ready),
-        (Do::Hand(four), End::Any),
-        (Do::Spec(replicas(5)), End::Stalled("PodUnschedulable")),
-        (Do::Spec(debug), End::Any),
-        (Do::Passes(60), End::Stalled("PodUnschedulable")),
+        (Action::CreateCluster(spec), Expect::Ready),
+        (Action::Mutate(leave_four_nodes), Expect::Anything),
+        (Action::ScaleTo(5), Expect::Stalled("PodUnschedulable")),
+        (Action::EditSpec(log_debug), Expect::Anything),
+        (Action::Reconcile(60), Expect::Stalled("PodUnschedulable")),
     ];
-    let run = play_to_end(&scenario);
+    let sim = play_to_end(&scenario);
     {
-        let mut world = run.world.lock();
-        assert_eq!(world.counts(), (3, 1));
+        let mut world = sim.world.lock();
+        assert_eq!(world.voters_and_learners(), (3, 1));
         let budgets = world.store.all("poddisruptionbudgets");
         assert_eq!(budgets[0]["spec"]["minAvailable"], 2);
         let condition = world.condition(condition::STALLED);
         let hint = "set spec.replicas back to 3";
         assert!(condition.message.contains(hint), "{}", condition.message);
-        assert!(world.drain("db-1-0"));
+        assert!(world.try_evict("db-1-0"));
     }
-    scenario.push((Do::Spec(replicas(3)), End::Ready));
-    play_with_faults("no room for the fifth", &scenario, some(2));
+
+    scenario.push((Action::ScaleTo(3), Expect::Ready));
+    play_with_faults(
+        "no room for the fifth",
+        &scenario,
+        Faults::sparse_from_step(2),
+    );
 }
 
 /// With required anti-affinity and as many nodes as members, a replaced member frees its node for its successor.
 #[test]
-fn a_successor_gets_the_node_of_the_member_that_it_replaces() {
-    let mut spec = sized(3);
+fn successor_takes_node_of_replaced_member() {
+    let mut spec = cluster_spec(3);
     spec.pod.anti_affinity = AntiAffinity::Required;
-    for (asks, left) in [
+    for (trigger, remaining) in [
         (
-            Do::Annotate(REPLACE, Some("db-1")),
+            Action::Annotate(REPLACE, Some("db-1")),
             ["db-0", "db-2", "db-3"],
         ),
         // It is the leader.
         (
-            Do::Annotate(REPLACE, Some("db-0")),
+            Action::Annotate(REPLACE, Some("db-0")),
             ["db-1", "db-2", "db-3"],
         ),
-        (Do::DeleteClaim("db-1"), ["db-0", "db-2", "db-3"]),
-        (Do::Spec(ELASTIC), ["db-3", "db-4", "db-5"]),
+        (Action::DeletePvc("db-1"), ["db-0", "db-2", "db-3"]),
+        (
+            Action::EditSpec(USE_EXPANDABLE_CLASS),
+            ["db-3", "db-4", "db-5"],
+        ),
     ] {
         let scenario = vec![
-            (Do::Create(spec.clone()), End::Ready),
-            (Do::Hand(|world| world.keep_nodes(3)), End::Any),
-            (asks, End::Any),
-            (Do::Passes(10), End::Ready),
+            (Action::CreateCluster(spec.clone()), Expect::Ready),
+            (
+                Action::Mutate(|world| world.limit_schedulable_nodes(3)),
+                Expect::Anything,
+            ),
+            (trigger, Expect::Anything),
+            (Action::Reconcile(10), Expect::Ready),
         ];
-        assert_eq!(play_to_end(&scenario).world.lock().names(), left);
-        play_with_faults("no node but its own", &scenario, some(2));
+        assert_eq!(final_members(&scenario), remaining);
+        play_with_faults(
+            "no free node for the successor",
+            &scenario,
+            Faults::sparse_from_step(2),
+        );
     }
+
     spec.replicas = 5;
     let scenario = vec![
-        (Do::Create(spec), End::Ready),
-        (Do::Hand(|world| world.keep_nodes(5)), End::Any),
-        (Do::Annotate(REPLACE, Some("db-1")), End::Any),
-        (Do::Passes(10), End::Ready),
+        (Action::CreateCluster(spec), Expect::Ready),
+        (
+            Action::Mutate(|world| world.limit_schedulable_nodes(5)),
+            Expect::Anything,
+        ),
+        (Action::Annotate(REPLACE, Some("db-1")), Expect::Anything),
+        (Action::Reconcile(10), Expect::Ready),
     ];
-    let left = ["db-0", "db-2", "db-3", "db-4", "db-5"];
-    assert_eq!(play_to_end(&scenario).world.lock().names(), left);
+    let remaining = ["db-0", "db-2", "db-3", "db-4", "db-5"];
+    assert_eq!(final_members(&scenario), remaining);
 }
 
 /// The member that freed the node starts again.
 #[test]
-fn a_successor_that_does_not_run_on_the_node_that_it_was_given_is_given_up() {
-    let mut spec = sized(3);
+fn successor_that_never_starts_is_abandoned() {
+    let mut spec = cluster_spec(3);
     spec.pod.anti_affinity = AntiAffinity::Required;
-    let freeze: fn(&mut World) = |world| _ = world.frozen.insert("db-3".into());
+    let block_successor: fn(&mut World) = |world| world.block_pod_start("db-3");
     let mut scenario = vec![
-        (Do::Create(spec), End::Ready),
-        (Do::Hand(|world| world.keep_nodes(3)), End::Any),
-        (Do::Hand(freeze), End::Any),
-        (Do::Annotate(REPLACE, Some("db-1")), End::Any),
-        (Do::Passes(100), End::Any),
+        (Action::CreateCluster(spec), Expect::Ready),
+        (
+            Action::Mutate(|world| world.limit_schedulable_nodes(3)),
+            Expect::Anything,
+        ),
+        (Action::Mutate(block_successor), Expect::Anything),
+        (Action::Annotate(REPLACE, Some("db-1")), Expect::Anything),
+        (Action::Reconcile(100), Expect::Anything),
     ];
-    let run = play_to_end(&scenario);
-    assert_eq!(run.world.lock().names(), ["db-0", "db-1", "db-2"]);
-    assert_eq!(run.world.lock().store.all("pods").len(), 3);
-    scenario.push((Do::Annotate(REPLACE, None), End::Ready));
-    let same = play_to_end(&scenario).world.lock().names();
-    assert_eq!(same, ["db-0", "db-1", "db-2"]);
+
+    let sim = play_to_end(&scenario);
+    assert_eq!(sim.world.lock().member_names(), ["db-0", "db-1", "db-2"]);
+    assert_eq!(sim.world.lock().store.all("pods").len(), 3);
+
+    scenario.push((Action::Annotate(REPLACE, None), Expect::Ready));
+    let after_cancel = final_members(&scenario);
+    assert_eq!(after_cancel, ["db-0", "db-1", "db-2"]);
+
     // Or the operator tries another successor.
     scenario.pop();
-    scenario.push((Do::Passes(10), End::Ready));
-    let next = play_to_end(&scenario).world.lock().names();
-    assert_eq!(next, ["db-0", "db-2", "db-4"]);
+    scenario.push((Action::Reconcile(10), Expect::Ready));
+    let after_retry = final_members(&scenario);
+    assert_eq!(after_retry, ["db-0", "db-2", "db-4"]);
 }
 
 /// The only member cannot be stopped. The reported advice lets its successor share the node.
 #[test]
-fn what_is_advised_where_no_node_is_free_helps() {
-    let mut spec = sized(1);
+fn preferred_anti_affinity_unblocks_single_member_replacement() {
+    let mut spec = cluster_spec(1);
     spec.pod.anti_affinity = AntiAffinity::Required;
-    let together: Change = |spec| spec.pod.anti_affinity = AntiAffinity::Preferred;
+    let allow_shared_node: SpecEdit = |spec| spec.pod.anti_affinity = AntiAffinity::Preferred;
     let mut scenario = vec![
-        (Do::Create(spec), End::Ready),
-        (Do::Hand(|world| world.keep_nodes(1)), End::Any),
+        (Action::CreateCluster(spec), Expect::Ready),
         (
-            Do::Annotate(REPLACE, Some("db-0")),
-            End::Stalled("PodUnschedulable"),
+            Action::Mutate(|world| world.limit_schedulable_nodes(1)),
+            Expect::Anything,
+        ),
+        (
+            Action::Annotate(REPLACE, Some("db-0")),
+            Expect::Stalled("PodUnschedulable"),
         ),
     ];
     let condition = play_to_end(&scenario)
@@ -367,218 +442,274 @@ fn what_is_advised_where_no_node_is_free_helps() {
         .condition(condition::STALLED);
     let hint = "set spec.pod.antiAffinity to Preferred";
     assert!(condition.message.contains(hint), "{}", condition.message);
-    scenario.push((Do::Spec(together), End::Ready));
-    assert_eq!(play_to_end(&scenario).world.lock().names(), ["db-1"]);
-    play_with_faults("no second node", &scenario, some(3));
+    scenario.push((Action::EditSpec(allow_shared_node), Expect::Ready));
+    assert_eq!(final_members(&scenario), ["db-1"]);
+    play_with_faults("no second node", &scenario, Faults::sparse_from_step(3));
 }
 
 /// The pod of a leaving member must not push its successor onto the node of a member that stays.
 #[test]
-fn a_successor_shares_no_node_with_a_member_that_stays() {
-    for asks in [
-        vec![Do::Annotate(REPLACE, Some("db-1"))],
-        vec![Do::Annotate(REPLACE, Some("db-0"))],
-        vec![Do::DeleteClaim("db-2")],
-        vec![Do::Spec(ELASTIC)],
-        vec![Do::EmptyDisk("db-1"), Do::DeletePod("db-1-0")],
+fn successor_avoids_nodes_of_remaining_members() {
+    for actions in [
+        vec![Action::Annotate(REPLACE, Some("db-1"))],
+        vec![Action::Annotate(REPLACE, Some("db-0"))],
+        vec![Action::DeletePvc("db-2")],
+        vec![Action::EditSpec(USE_EXPANDABLE_CLASS)],
+        vec![Action::WipeDisk("db-1"), Action::DeletePod("db-1-0")],
     ] {
         let mut scenario = vec![
-            created(3),
-            (Do::Hand(|world| world.keep_nodes(3)), End::Any),
+            create_cluster(3),
+            (
+                Action::Mutate(|world| world.limit_schedulable_nodes(3)),
+                Expect::Anything,
+            ),
         ];
-        scenario.extend(asks.into_iter().map(|act| (act, End::Any)));
-        scenario.push((Do::Passes(10), End::Ready));
-        let run = play_to_end(&scenario);
-        let crowded = run.world.lock().is_crowded();
-        assert!(!crowded, "{}", run.story("two share a node"));
+        scenario.extend(actions.into_iter().map(|action| (action, Expect::Anything)));
+        scenario.push((Action::Reconcile(10), Expect::Ready));
+        let sim = play_to_end(&scenario);
+        let has_shared_node = sim.world.lock().has_shared_node();
+        assert!(
+            !has_shared_node,
+            "{}",
+            sim.failure_report("two share a node")
+        );
     }
 }
 
 /// Two members with local volumes share a drained node. The second eviction would be blocked forever.
 #[test]
-fn a_drain_that_cannot_end_is_reported_with_a_way_out() {
+fn blocked_drain_is_reported_with_advice() {
     let drain: fn(&mut World) = |world| {
-        world.keep_disks_on_nodes();
+        world.use_local_volumes();
         world.cordon("node-0", true);
-        assert!(world.drain("db-0-0") && !world.drain("db-2-0"));
+        assert!(world.try_evict("db-0-0") && !world.try_evict("db-2-0"));
     };
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        run.world.lock().keep_nodes(2);
+        let mut sim = Simulation::new(plan);
+        sim.world.lock().limit_schedulable_nodes(2);
         let scenario = vec![
-            created(3),
-            (Do::Hand(World::uncordon_all), End::Ready),
-            (Do::Hand(drain), End::Stalled("DrainBlocked")),
+            create_cluster(3),
+            (Action::Mutate(World::uncordon_all), Expect::Ready),
+            (Action::Mutate(drain), Expect::Stalled("DrainBlocked")),
         ];
-        run.live(&scenario).await;
-        let message = run.world.lock().condition(condition::STALLED).message;
+        sim.play(&scenario).await;
+        let message = sim.world.lock().condition(condition::STALLED).message;
         assert!(message.contains("cairn.dev/replace=db-0"), "{message}");
         let replace = vec![
-            (Do::Annotate(REPLACE, Some("db-0")), End::Any),
-            (Do::Passes(60), End::Ready),
+            (Action::Annotate(REPLACE, Some("db-0")), Expect::Anything),
+            (Action::Reconcile(60), Expect::Ready),
         ];
-        run.live(&replace).await;
-        assert!(run.world.lock().drain("db-2-0"));
+        sim.play(&replace).await;
+        assert!(sim.world.lock().try_evict("db-2-0"));
     });
 }
 
 /// A provider rounds sizes up, or the volumes were provisioned in advance. So the capacity may exceed the request.
 #[test]
-fn a_volume_that_is_large_enough_stays_whatever_was_requested() {
-    let roomy: fn(&mut World) = |world| {
+fn oversized_volume_is_kept() {
+    let provision_20_gi: fn(&mut World) = |world| {
         for name in ["db-0", "db-1", "db-2"] {
-            let change = |claim: &mut Value| {
-                claim["status"] = json!({ "phase": "Bound", "capacity": { "storage": "20Gi" } });
+            let change = |pvc: &mut Value| {
+                pvc["status"] = json!({ "phase": "Bound", "capacity": { "storage": "20Gi" } });
             };
             world
                 .store
                 .change("persistentvolumeclaims", NAMESPACE, name, change);
         }
     };
-    let beyond: fn(&mut EtcdClusterSpec) = |spec| spec.storage.size.0 = "24Gi".into();
-    let back: fn(&mut EtcdClusterSpec) = |spec| spec.storage.size.0 = "8Gi".into();
-    let same = ["db-0", "db-1", "db-2"];
+    let grow_to_24_gi: SpecEdit = |spec| spec.storage.size.0 = "24Gi".into();
+    let revert_to_8_gi: SpecEdit = |spec| spec.storage.size.0 = "8Gi".into();
+
+    let original_members = ["db-0", "db-1", "db-2"];
     for class in ["standard", "elastic"] {
-        let mut spec = sized(3);
+        let mut spec = cluster_spec(3);
         spec.storage.storage_class_name = Some(class.into());
         let mut scenario = vec![
-            (Do::Create(spec), End::Ready),
-            (Do::Hand(roomy), End::Ready),
-            (Do::Spec(LARGER), End::Any),
-            (Do::Passes(60), End::Ready),
+            (Action::CreateCluster(spec), Expect::Ready),
+            (Action::Mutate(provision_20_gi), Expect::Ready),
+            (Action::EditSpec(GROW_TO_16_GI), Expect::Anything),
+            (Action::Reconcile(60), Expect::Ready),
         ];
-        assert_eq!(disks(&scenario), all(&same, class, "8Gi"));
+        assert_eq!(
+            final_pvcs(&scenario),
+            expected_pvcs(&original_members, class, "8Gi")
+        );
+
         // Reverting the size does not replace them either.
         let mut reverted = scenario.clone();
-        reverted.push((Do::Spec(back), End::Ready));
-        assert_eq!(disks(&reverted), all(&same, class, "8Gi"));
-        scenario.push((Do::Spec(beyond), End::Ready));
+        reverted.push((Action::EditSpec(revert_to_8_gi), Expect::Ready));
+        assert_eq!(
+            final_pvcs(&reverted),
+            expected_pvcs(&original_members, class, "8Gi")
+        );
+
+        scenario.push((Action::EditSpec(grow_to_24_gi), Expect::Ready));
         let (members, size) = match class {
-            "elastic" => (same, "24Gi"),
+            "elastic" => (original_members, "24Gi"),
             _ => (["db-3", "db-4", "db-5"], "24Gi"),
         };
-        assert_eq!(disks(&scenario), all(&members, class, size));
+        assert_eq!(final_pvcs(&scenario), expected_pvcs(&members, class, size));
     }
 }
 
 #[test]
 fn a_manually_expanded_pvc_stays() {
     let grow: fn(&mut World) = |world| {
-        let change = |claim: &mut Value| {
-            claim["spec"]["resources"]["requests"]["storage"] = json!("32Gi");
+        let change = |pvc: &mut Value| {
+            pvc["spec"]["resources"]["requests"]["storage"] = json!("32Gi");
         };
         world
             .store
             .change("persistentvolumeclaims", NAMESPACE, "db-1", change);
     };
     let scenario = vec![
-        created(3),
-        (Do::Hand(grow), End::Any),
-        (Do::Passes(40), End::Ready),
+        create_cluster(3),
+        (Action::Mutate(grow), Expect::Anything),
+        (Action::Reconcile(40), Expect::Ready),
     ];
-    let sizes: Vec<String> = disks(&scenario).into_iter().map(|disk| disk.2).collect();
+    let sizes: Vec<String> = final_pvcs(&scenario)
+        .into_iter()
+        .map(|(_, _, size)| size)
+        .collect();
     assert_eq!(sizes, ["8Gi", "32Gi", "8Gi"]);
 }
 
 #[test]
-fn no_member_gets_a_volume_too_small_for_its_data() {
-    let tiny: fn(&mut EtcdClusterSpec) = |spec| spec.storage.size.0 = "700Mi".into();
+fn volume_smaller_than_data_is_refused() {
+    let shrink_to_700_mi: SpecEdit = |spec| spec.storage.size.0 = "700Mi".into();
     let scenario = vec![
-        created(3),
-        (Do::Spec(tiny), End::Stalled("StorageTooSmall")),
-        (Do::Passes(40), End::Stalled("StorageTooSmall")),
-        (Do::Spec(SMALLER), End::Ready),
+        create_cluster(3),
+        (
+            Action::EditSpec(shrink_to_700_mi),
+            Expect::Stalled("StorageTooSmall"),
+        ),
+        (Action::Reconcile(40), Expect::Stalled("StorageTooSmall")),
+        (Action::EditSpec(SHRINK_TO_4_GI), Expect::Ready),
     ];
-    play(&scenario, plan).unwrap_or_else(|story| panic!("{story}"));
+    play_to_end(&scenario);
+
     // A replacement member does not get such a volume either.
-    let back: fn(&mut EtcdClusterSpec) = |spec| spec.storage.size.0 = "8Gi".into();
+    let revert_to_8_gi: SpecEdit = |spec| spec.storage.size.0 = "8Gi".into();
     let scenario = vec![
-        created(3),
-        (Do::Spec(tiny), End::Stalled("StorageTooSmall")),
-        (Do::Annotate(REPLACE, Some("db-1")), End::Any),
-        (Do::Passes(40), End::Stalled("StorageTooSmall")),
-        (Do::Spec(back), End::Ready),
+        create_cluster(3),
+        (
+            Action::EditSpec(shrink_to_700_mi),
+            Expect::Stalled("StorageTooSmall"),
+        ),
+        (Action::Annotate(REPLACE, Some("db-1")), Expect::Anything),
+        (Action::Reconcile(40), Expect::Stalled("StorageTooSmall")),
+        (Action::EditSpec(revert_to_8_gi), Expect::Ready),
     ];
-    let next = ["db-0", "db-2", "db-3"];
-    assert_eq!(disks(&scenario), all(&next, "standard", "8Gi"));
+    let db_1_replaced = ["db-0", "db-2", "db-3"];
+    assert_eq!(
+        final_pvcs(&scenario),
+        expected_pvcs(&db_1_replaced, "standard", "8Gi")
+    );
+
     // Defragmentation still runs, and then the databases fit.
-    let small: fn(&mut EtcdClusterSpec) = |spec| spec.storage.size.0 = "2Gi".into();
+    let shrink_to_2_gi: SpecEdit = |spec| spec.storage.size.0 = "2Gi".into();
     let scenario = vec![
-        created(3),
-        (Do::Free("db-0", 700), End::Any),
-        (Do::Spec(small), End::Stalled("StorageTooSmall")),
-        (Do::Annotate(DEFRAGMENT, Some("now")), End::Ready),
+        create_cluster(3),
+        (Action::FragmentMib("db-0", 700), Expect::Anything),
+        (
+            Action::EditSpec(shrink_to_2_gi),
+            Expect::Stalled("StorageTooSmall"),
+        ),
+        (Action::Annotate(DEFRAGMENT, Some("now")), Expect::Ready),
     ];
-    assert!(disks(&scenario).iter().all(|disk| disk.2 == "2Gi"));
+    assert!(
+        final_pvcs(&scenario)
+            .iter()
+            .all(|(_, _, size)| size == "2Gi")
+    );
+
     // A change of volumes does not start while updates are paused.
-    let paused: fn(&mut EtcdClusterSpec) = |spec| {
-        SMALLER(spec);
+    let shrink_while_paused: SpecEdit = |spec| {
+        SHRINK_TO_4_GI(spec);
         spec.update.paused = true;
     };
     let scenario = vec![
-        created(3),
-        (Do::Spec(paused), End::Rests("UpdatePaused")),
-        (Do::Passes(40), End::Rests("UpdatePaused")),
+        create_cluster(3),
+        (
+            Action::EditSpec(shrink_while_paused),
+            Expect::UpdateReason("UpdatePaused"),
+        ),
+        (Action::Reconcile(40), Expect::UpdateReason("UpdatePaused")),
     ];
-    let same = ["db-0", "db-1", "db-2"];
-    assert_eq!(disks(&scenario), all(&same, "standard", "8Gi"));
+    let original_members = ["db-0", "db-1", "db-2"];
+    assert_eq!(
+        final_pvcs(&scenario),
+        expected_pvcs(&original_members, "standard", "8Gi")
+    );
 }
 
 /// For example, an admission policy protects PVCs.
 #[test]
-fn disks_that_may_not_be_deleted_hold_up_nothing() {
-    let refuse: fn(&mut World) = |world| {
-        world.refuses = Some(|resource, body| {
+fn refused_pvc_deletion_blocks_nothing() {
+    let refuse_pvc_deletion: fn(&mut World) = |world| {
+        world.refuses_request = Some(|resource, body| {
             resource == "persistentvolumeclaims" && body["preconditions"].is_object()
         });
     };
-    let level: fn(&mut EtcdClusterSpec) = |spec| spec.etcd.log_level = LogLevel::Debug;
+    let log_debug: SpecEdit = |spec| spec.etcd.log_level = LogLevel::Debug;
     let scenario = vec![
-        created(5),
-        (Do::Hand(refuse), End::Ready),
-        (Do::Spec(replicas(3)), End::Stalled("RequestRefused")),
-        (Do::Passes(60), End::Stalled("RequestRefused")),
-        (Do::Spec(level), End::Any),
-        (Do::Passes(100), End::Rests("AllMembersUpdated")),
+        create_cluster(5),
+        (Action::Mutate(refuse_pvc_deletion), Expect::Ready),
+        (Action::ScaleTo(3), Expect::Stalled("RequestRefused")),
+        (Action::Reconcile(60), Expect::Stalled("RequestRefused")),
+        (Action::EditSpec(log_debug), Expect::Anything),
+        (
+            Action::Reconcile(100),
+            Expect::UpdateReason("AllMembersUpdated"),
+        ),
     ];
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        run.live(&scenario).await;
-        assert_eq!(run.world.lock().counts(), (3, 0));
-        let claims = |run: &Run| run.world.lock().store.all("persistentvolumeclaims").len();
-        assert_eq!(claims(&run), 5);
-        run.world.lock().refuses = None;
-        run.live(&vec![(Do::Passes(100), End::Ready)]).await;
-        assert_eq!(claims(&run), 3);
+        let mut sim = Simulation::new(plan);
+        sim.play(&scenario).await;
+        assert_eq!(sim.world.lock().voters_and_learners(), (3, 0));
+        let pvc_count =
+            |sim: &Simulation| sim.world.lock().store.all("persistentvolumeclaims").len();
+        assert_eq!(pvc_count(&sim), 5);
+        sim.world.lock().refuses_request = None;
+        sim.play(&vec![(Action::Reconcile(100), Expect::Ready)])
+            .await;
+        assert_eq!(pvc_count(&sim), 3);
     });
 }
 
 /// A ResourceQuota that refuses larger PVCs blocks no other change.
 #[test]
-fn disks_that_may_not_grow_hold_up_nothing() {
-    let mut spec = sized(3);
-    ELASTIC(&mut spec);
-    let refuse: fn(&mut World) = |world| {
-        world.refuses = Some(|resource, body| {
-            let asked = &body["spec"]["resources"]["requests"]["storage"];
-            resource == "persistentvolumeclaims" && asked == "16Gi"
+fn refused_pvc_expansion_blocks_nothing() {
+    let mut spec = cluster_spec(3);
+    USE_EXPANDABLE_CLASS(&mut spec);
+    let refuse_expansion: fn(&mut World) = |world| {
+        world.refuses_request = Some(|resource, body| {
+            let requested = &body["spec"]["resources"]["requests"]["storage"];
+            resource == "persistentvolumeclaims" && requested == "16Gi"
         });
     };
-    let level: fn(&mut EtcdClusterSpec) = |spec| spec.etcd.log_level = LogLevel::Debug;
+    let log_debug: SpecEdit = |spec| spec.etcd.log_level = LogLevel::Debug;
     let scenario = vec![
-        (Do::Create(spec), End::Ready),
-        (Do::Hand(refuse), End::Ready),
-        (Do::Spec(LARGER), End::Stalled("RequestRefused")),
-        (Do::Spec(level), End::Any),
-        (Do::Passes(100), End::Rests("AllMembersUpdated")),
-        (Do::Spec(replicas(1)), End::Any),
-        (Do::Passes(60), End::Stalled("RequestRefused")),
+        (Action::CreateCluster(spec), Expect::Ready),
+        (Action::Mutate(refuse_expansion), Expect::Ready),
+        (
+            Action::EditSpec(GROW_TO_16_GI),
+            Expect::Stalled("RequestRefused"),
+        ),
+        (Action::EditSpec(log_debug), Expect::Anything),
+        (
+            Action::Reconcile(100),
+            Expect::UpdateReason("AllMembersUpdated"),
+        ),
+        (Action::ScaleTo(1), Expect::Anything),
+        (Action::Reconcile(60), Expect::Stalled("RequestRefused")),
     ];
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        run.live(&scenario).await;
-        assert_eq!(run.world.lock().counts(), (1, 0));
-        run.world.lock().refuses = None;
-        run.live(&vec![(Do::Passes(10), End::Ready)]).await;
+        let mut sim = Simulation::new(plan);
+        sim.play(&scenario).await;
+        assert_eq!(sim.world.lock().voters_and_learners(), (1, 0));
+        sim.world.lock().refuses_request = None;
+        sim.play(&vec![(Action::Reconcile(10), Expect::Ready)])
+            .await;
     });
 }

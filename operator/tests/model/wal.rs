@@ -4,198 +4,272 @@ use crds::EtcdClusterSpec;
 use serde_json::{Value, from_value, json};
 
 use crate::model::{
-    ADOPT, Do, End, Scenario, backups, created, moments, play_to_end, play_with_faults, replicas,
-    sized, some,
-    world::{NAMESPACE, World, text},
+    backups,
+    faults::{Faults, play_with_faults, sample_of},
+    scenario::{Action, Expect, Scenario, SpecEdit, adopt_old_pvcs, cluster_spec, create_cluster},
+    simulation::play_to_end,
+    world::{NAMESPACE, World, string_of},
 };
 
-const CLAIMS: &str = "persistentvolumeclaims";
+const PVCS: &str = "persistentvolumeclaims";
 
 fn set_wal(spec: &mut EtcdClusterSpec, wal: Value) {
     spec.storage.wal = from_value(wal).unwrap();
     spec.storage.retain.on_replace = "Delete".to_owned();
 }
 
-const ADD: fn(&mut EtcdClusterSpec) = |spec| set_wal(spec, json!({}));
-const REMOVE: fn(&mut EtcdClusterSpec) = |spec| set_wal(spec, Value::Null);
-const ELASTIC: fn(&mut EtcdClusterSpec) =
+const ADD_WAL: SpecEdit = |spec| set_wal(spec, json!({}));
+const REMOVE_WAL: SpecEdit = |spec| set_wal(spec, Value::Null);
+const USE_EXPANDABLE_CLASS: SpecEdit =
     |spec| set_wal(spec, json!({ "storageClassName": "elastic" }));
 
-fn with(change: fn(&mut EtcdClusterSpec), replicas: i32) -> Box<EtcdClusterSpec> {
-    let mut spec = sized(replicas);
+fn spec_with(change: SpecEdit, replicas: i32) -> Box<EtcdClusterSpec> {
+    let mut spec = cluster_spec(replicas);
     change(&mut spec);
     spec
 }
 
 /// Plays a scenario, and returns the name, StorageClass and size of each WAL PVC that is left.
-fn wal_claims(scenario: &Scenario) -> Vec<String> {
-    let scenario = [scenario.clone(), vec![(Do::Passes(5), End::Ready)]].concat();
-    let run = play_to_end(&scenario);
-    let world = run.world.lock();
-    let claims = world.store.all(CLAIMS).into_iter();
-    let claims = claims.filter_map(|claim| {
-        let (metadata, spec) = (&claim["metadata"], &claim["spec"]);
-        let name = text(&metadata["name"]);
-        let data = world
-            .store
-            .get(CLAIMS, NAMESPACE, name.strip_suffix("-wal")?);
-        let data = &data.unwrap()["metadata"];
-        assert_eq!(metadata["ownerReferences"][0]["uid"], data["uid"]);
-        assert_eq!(metadata["labels"], data["labels"]);
-        let size = text(&spec["resources"]["requests"]["storage"]);
-        Some(format!("{name} {} {size}", text(&spec["storageClassName"])))
-    });
-    claims.collect()
+fn final_wal_pvcs(scenario: &Scenario) -> Vec<String> {
+    let scenario = [
+        scenario.clone(),
+        vec![(Action::Reconcile(5), Expect::Ready)],
+    ]
+    .concat();
+    let sim = play_to_end(&scenario);
+    let world = sim.world.lock();
+    world
+        .store
+        .all(PVCS)
+        .into_iter()
+        .filter_map(|pvc| {
+            let metadata = &pvc["metadata"];
+            let spec = &pvc["spec"];
+            let name = string_of(&metadata["name"]);
+            let data_pvc = world.store.get(PVCS, NAMESPACE, name.strip_suffix("-wal")?);
+            let data_pvc = &data_pvc.unwrap()["metadata"];
+            assert_eq!(metadata["ownerReferences"][0]["uid"], data_pvc["uid"]);
+            assert_eq!(metadata["labels"], data_pvc["labels"]);
+            let size = string_of(&spec["resources"]["requests"]["storage"]);
+            Some(format!(
+                "{name} {} {size}",
+                string_of(&spec["storageClassName"])
+            ))
+        })
+        .collect()
 }
 
-fn of(members: &[i64], claim: &str) -> Vec<String> {
-    let line = |member| format!("db-{member}-wal {claim}");
+fn wal_pvcs_of(members: &[i64], class_and_size: &str) -> Vec<String> {
+    let line = |member| format!("db-{member}-wal {class_and_size}");
     members.iter().map(line).collect()
 }
 
 /// A cluster whose WAL PVCs are created, expanded, adopted and deleted.
-pub fn whole_life() -> Scenario {
-    let larger: fn(&mut EtcdClusterSpec) = |spec| {
+pub fn wal_lifecycle() -> Scenario {
+    let larger: SpecEdit = |spec| {
         set_wal(
             spec,
             json!({ "storageClassName": "elastic", "size": "4Gi" }),
         )
     };
     vec![
-        (Do::Create(with(ELASTIC, 3)), End::Ready),
-        (Do::Spec(larger), End::Ready),
         (
-            Do::Replace(with(larger, 3)),
-            End::Stalled("AdoptionRequired"),
+            Action::CreateCluster(spec_with(USE_EXPANDABLE_CLASS, 3)),
+            Expect::Ready,
         ),
-        (Do::Hand(ADOPT), End::Ready),
-        (Do::Spec(replicas(1)), End::Ready),
+        (Action::EditSpec(larger), Expect::Ready),
+        (
+            Action::RecreateCluster(spec_with(larger, 3)),
+            Expect::Stalled("AdoptionRequired"),
+        ),
+        (Action::Mutate(adopt_old_pvcs), Expect::Ready),
+        (Action::ScaleTo(1), Expect::Ready),
     ]
 }
 
 #[test]
-fn a_wal_volume_is_expanded_adopted_and_deleted_with_its_data_volume() {
-    assert_eq!(wal_claims(&whole_life()), of(&[0], "elastic 4Gi"));
-    play_with_faults("WAL volumes", &whole_life(), some(0));
+fn wal_volume_follows_its_data_volume() {
+    assert_eq!(
+        final_wal_pvcs(&wal_lifecycle()),
+        wal_pvcs_of(&[0], "elastic 4Gi")
+    );
+    play_with_faults("WAL volumes", &wal_lifecycle(), Faults::sparse_from_step(0));
 }
 
 #[test]
-fn members_are_replaced_to_get_change_or_lose_a_wal_volume() {
-    let mut scenario = vec![created(3), (Do::Spec(ADD), End::Ready)];
-    assert_eq!(wal_claims(&scenario), of(&[3, 4, 5], "standard 2Gi"));
-    scenario = vec![(Do::Create(with(ADD, 1)), End::Ready)];
-    let smaller: fn(&mut EtcdClusterSpec) = |spec| set_wal(spec, json!({ "size": "1Gi" }));
-    let larger: fn(&mut EtcdClusterSpec) = |spec| set_wal(spec, json!({ "size": "4Gi" }));
-    for (change, left) in [
-        (ELASTIC, of(&[1], "elastic 2Gi")),
-        (smaller, of(&[1], "standard 1Gi")),
-        (larger, of(&[1], "standard 4Gi")),
-        (REMOVE, Vec::new()),
+fn wal_change_replaces_members() {
+    let mut scenario = vec![
+        create_cluster(3),
+        (Action::EditSpec(ADD_WAL), Expect::Ready),
+    ];
+    assert_eq!(
+        final_wal_pvcs(&scenario),
+        wal_pvcs_of(&[3, 4, 5], "standard 2Gi")
+    );
+
+    scenario = vec![(Action::CreateCluster(spec_with(ADD_WAL, 1)), Expect::Ready)];
+    let smaller: SpecEdit = |spec| set_wal(spec, json!({ "size": "1Gi" }));
+    let larger: SpecEdit = |spec| set_wal(spec, json!({ "size": "4Gi" }));
+    for (change, expected) in [
+        (USE_EXPANDABLE_CLASS, wal_pvcs_of(&[1], "elastic 2Gi")),
+        (smaller, wal_pvcs_of(&[1], "standard 1Gi")),
+        (larger, wal_pvcs_of(&[1], "standard 4Gi")),
+        (REMOVE_WAL, Vec::new()),
     ] {
-        let changed = [scenario.clone(), vec![(Do::Spec(change), End::Ready)]].concat();
-        assert_eq!(wal_claims(&changed), left);
+        let changed = [
+            scenario.clone(),
+            vec![(Action::EditSpec(change), Expect::Ready)],
+        ]
+        .concat();
+        assert_eq!(final_wal_pvcs(&changed), expected);
     }
-    scenario = vec![created(1), (Do::Spec(ADD), End::Ready)];
-    play_with_faults("a WAL volume is added", &scenario, some(1));
+
+    scenario = vec![
+        create_cluster(1),
+        (Action::EditSpec(ADD_WAL), Expect::Ready),
+    ];
+    play_with_faults(
+        "a WAL volume is added",
+        &scenario,
+        Faults::sparse_from_step(1),
+    );
 }
 
 #[test]
-fn a_change_of_mind_about_the_wal_ends_as_the_spec_says() {
-    for passes in moments(30, 1) {
+fn wal_removal_during_creation_converges() {
+    for passes in sample_of(1..30) {
         let scenario = vec![
-            (Do::Create(with(ADD, 1)), End::Any),
-            (Do::Passes(passes), End::Any),
-            (Do::Spec(REMOVE), End::Ready),
+            (
+                Action::CreateCluster(spec_with(ADD_WAL, 1)),
+                Expect::Anything,
+            ),
+            (Action::Reconcile(passes), Expect::Anything),
+            (Action::EditSpec(REMOVE_WAL), Expect::Ready),
         ];
-        assert!(wal_claims(&scenario).is_empty(), "after {passes} passes");
+        assert!(
+            final_wal_pvcs(&scenario).is_empty(),
+            "after {passes} passes"
+        );
     }
 }
 
 #[test]
-fn a_wrong_storage_class_of_the_wal_can_be_corrected() {
-    let wrong: fn(&mut EtcdClusterSpec) =
+fn wrong_wal_storage_class_is_correctable() {
+    let misspell_wal_class: SpecEdit =
         |spec| set_wal(spec, json!({ "storageClassName": "elastik" }));
-    let both: fn(&mut EtcdClusterSpec) = |spec| {
+    let misspell_both_classes: SpecEdit = |spec| {
         set_wal(spec, json!({ "storageClassName": "elastik" }));
         spec.storage.storage_class_name = Some("elastik".to_owned());
     };
-    let right: fn(&mut EtcdClusterSpec) = |spec| {
-        ELASTIC(spec);
+    let correct_classes: SpecEdit = |spec| {
+        USE_EXPANDABLE_CLASS(spec);
         spec.storage.storage_class_name = None;
     };
-    for (first, then, left) in [
-        (wrong, right, of(&[0], "elastic 2Gi")),
-        (both, right, of(&[0], "elastic 2Gi")),
-        (wrong, REMOVE, Vec::new()),
+
+    for (mistake, correction, expected) in [
+        (
+            misspell_wal_class,
+            correct_classes,
+            wal_pvcs_of(&[0], "elastic 2Gi"),
+        ),
+        (
+            misspell_both_classes,
+            correct_classes,
+            wal_pvcs_of(&[0], "elastic 2Gi"),
+        ),
+        (misspell_wal_class, REMOVE_WAL, Vec::new()),
     ] {
         let scenario = vec![
-            (Do::Create(with(first, 1)), End::Any),
-            (Do::Passes(30), End::Any),
-            (Do::Spec(then), End::Ready),
+            (
+                Action::CreateCluster(spec_with(mistake, 1)),
+                Expect::Anything,
+            ),
+            (Action::Reconcile(30), Expect::Anything),
+            (Action::EditSpec(correction), Expect::Ready),
         ];
-        assert_eq!(wal_claims(&scenario), left);
-        play_with_faults("the class of the WAL corrected", &scenario, some(2));
+        assert_eq!(final_wal_pvcs(&scenario), expected);
+        play_with_faults(
+            "the class of the WAL corrected",
+            &scenario,
+            Faults::sparse_from_step(2),
+        );
     }
 }
 
 #[test]
 fn a_member_that_loses_its_wal_is_replaced() {
-    let deleted: fn(&mut World) = |world| world.delete_claim("db-1-wal");
-    let lost: fn(&mut World) = |world| world.lose_disk("db-1-wal");
+    let deleted: fn(&mut World) = |world| world.delete_pvc("db-1-wal");
+    let lost: fn(&mut World) = |world| world.mark_pvc_lost("db-1-wal");
     for loss in [deleted, lost] {
-        for end_pod in [Do::DeletePod("db-1-0"), Do::DeleteSet("db-1")] {
+        for restart in [
+            Action::DeletePod("db-1-0"),
+            Action::DeleteStatefulSet("db-1"),
+        ] {
             let scenario = vec![
-                (Do::Create(with(ADD, 3)), End::Ready),
-                (Do::Hand(loss), End::Any),
-                (end_pod, End::Ready),
+                (Action::CreateCluster(spec_with(ADD_WAL, 3)), Expect::Ready),
+                (Action::Mutate(loss), Expect::Anything),
+                (restart, Expect::Ready),
             ];
-            assert_eq!(wal_claims(&scenario), of(&[0, 2, 3], "standard 2Gi"));
+            assert_eq!(
+                final_wal_pvcs(&scenario),
+                wal_pvcs_of(&[0, 2, 3], "standard 2Gi")
+            );
         }
     }
 }
 
 /// Velero, for one, drops owner references.
 #[test]
-fn a_wal_volume_without_an_owner_gets_its_data_volume_again() {
-    let disown: fn(&mut World) = |world| {
-        world.store.change(CLAIMS, NAMESPACE, "db-0-wal", |claim| {
-            claim["metadata"]["ownerReferences"] = json!([]);
+fn wal_volume_regains_its_owner() {
+    let remove_owner: fn(&mut World) = |world| {
+        world.store.change(PVCS, NAMESPACE, "db-0-wal", |pvc| {
+            pvc["metadata"]["ownerReferences"] = json!([]);
         });
     };
     let scenario = vec![
-        (Do::Create(with(ADD, 1)), End::Ready),
-        (Do::Hand(disown), End::Any),
-        (Do::Replace(with(ADD, 1)), End::Stalled("AdoptionRequired")),
-        (Do::Hand(disown), End::Any),
-        (Do::Hand(ADOPT), End::Ready),
+        (Action::CreateCluster(spec_with(ADD_WAL, 1)), Expect::Ready),
+        (Action::Mutate(remove_owner), Expect::Anything),
+        (
+            Action::RecreateCluster(spec_with(ADD_WAL, 1)),
+            Expect::Stalled("AdoptionRequired"),
+        ),
+        (Action::Mutate(remove_owner), Expect::Anything),
+        (Action::Mutate(adopt_old_pvcs), Expect::Ready),
     ];
-    assert_eq!(wal_claims(&scenario), of(&[0], "standard 2Gi"));
+    assert_eq!(final_wal_pvcs(&scenario), wal_pvcs_of(&[0], "standard 2Gi"));
 }
 
 #[test]
-fn a_new_member_never_gets_the_wal_of_an_earlier_cluster() {
+fn leftover_wal_volume_blocks_new_cluster() {
     let leave_only_the_wal: fn(&mut World) = |world| {
-        world.store.change(CLAIMS, NAMESPACE, "db-0-wal", |claim| {
-            claim["metadata"]["ownerReferences"] = json!([]);
+        world.store.change(PVCS, NAMESPACE, "db-0-wal", |pvc| {
+            pvc["metadata"]["ownerReferences"] = json!([]);
         });
-        world.delete_claim("db-0");
+        world.delete_pvc("db-0");
     };
     let scenario = vec![
-        (Do::Create(with(ADD, 1)), End::Ready),
-        (Do::Delete, End::Gone),
-        (Do::Hand(leave_only_the_wal), End::Gone),
-        (Do::Create(with(ADD, 1)), End::Stalled("NameConflict")),
-        (Do::DeleteClaim("db-0-wal"), End::Ready),
+        (Action::CreateCluster(spec_with(ADD_WAL, 1)), Expect::Ready),
+        (Action::DeleteCluster, Expect::NoCluster),
+        (Action::Mutate(leave_only_the_wal), Expect::NoCluster),
+        (
+            Action::CreateCluster(spec_with(ADD_WAL, 1)),
+            Expect::Stalled("NameConflict"),
+        ),
+        (Action::DeletePvc("db-0-wal"), Expect::Ready),
     ];
-    assert_eq!(wal_claims(&scenario), of(&[0], "standard 2Gi"));
+    assert_eq!(final_wal_pvcs(&scenario), wal_pvcs_of(&[0], "standard 2Gi"));
 }
 
 #[test]
 fn a_restore_fills_both_volumes() {
-    let mut spec = backups::backed_up(1);
-    ADD(&mut spec);
-    let restore = vec![(backups::RESTORE_IT, backups::COMPLETED)];
-    let scenario = backups::with_backups(spec, restore);
-    assert_eq!(wal_claims(&scenario), of(&[1], "standard 2Gi"));
-    play_with_faults("a restore with a WAL volume", &scenario, some(2));
+    let mut spec = backups::spec_with_backups(1);
+    ADD_WAL(&mut spec);
+    let restore = vec![(backups::REQUEST_RESTORE, backups::RESTORE_COMPLETED)];
+    let scenario = backups::after_first_backup(spec, restore);
+    assert_eq!(final_wal_pvcs(&scenario), wal_pvcs_of(&[1], "standard 2Gi"));
+    play_with_faults(
+        "a restore with a WAL volume",
+        &scenario,
+        Faults::sparse_from_step(2),
+    );
 }

@@ -5,109 +5,79 @@
 use std::{env, thread};
 
 use parking_lot::Mutex;
+use planner::plan::plan;
 use rand::{Rng, SeedableRng, rngs::StdRng};
+use serde_json::json;
 
 use crate::model::{
-    Do, End, FATES, Run, plan, play_until_converged, runtime, sized,
-    world::{Fault, NAMESPACE},
+    faults::FAULT_KINDS,
+    scenario::{Action, Expect, cluster_spec},
+    simulation::{Simulation, runtime},
+    world::{Fault, World, string_of},
 };
 
 /// The number of runs in `make test`. `CAIRN_LIVES` overrides it.
-const LIVES: u64 = 60;
+const DEFAULT_RUNS: u64 = 60;
 /// The number of events in a run.
-const EVENTS: usize = 14;
+const EVENTS_PER_RUN: usize = 14;
 
-fn number(variable: &str, otherwise: u64) -> u64 {
-    let said = env::var(variable).ok();
-    said.map_or(otherwise, |said| said.parse().expect("a number"))
+fn number_from_env(variable: &str, default: u64) -> u64 {
+    let value = env::var(variable).ok();
+    value.map_or(default, |value| value.parse().expect("a number"))
 }
 
-/// Applies a random event, regardless of the state. Returns its description.
-fn random_event(run: &Run, chance: &mut StdRng) -> Option<String> {
-    let mut world = run.world.lock();
-    let mut names = |plural: &str| {
-        let all = world.store.all(plural).into_iter();
-        let names = all.map(|object| object["metadata"]["name"].as_str().unwrap().to_owned());
-        let names: Vec<String> = names.collect();
-        (!names.is_empty()).then(|| names[chance.random_range(0..names.len())].clone())
-    };
-    let (pod, set, record) = (names("pods"), names("statefulsets"), names("configmaps"));
-    let key = |plural: &str, name: &str| (plural.to_owned(), NAMESPACE.to_owned(), name.to_owned());
-    let settings =
-        |world: &mut crate::model::world::World, field: &str, value: serde_json::Value| {
-            world
-                .store
-                .change("etcdclusters", NAMESPACE, crate::model::NAME, |object| {
-                    object["spec"]["etcd"][field] = value;
-                });
-        };
-    match chance.random_range(0..24) {
-        0..=4 => {
-            let replicas = 1 + 2 * chance.random_range(0..5);
-            world
-                .store
-                .change("etcdclusters", NAMESPACE, crate::model::NAME, |object| {
-                    object["spec"]["replicas"] = serde_json::json!(replicas);
-                });
-            Some(format!("{replicas} replicas"))
-        }
+/// The name of a random object of a kind, if there is one.
+fn random_name(world: &World, plural: &str, rng: &mut StdRng) -> Option<String> {
+    let objects = world.store.all(plural);
+    if objects.is_empty() {
+        return None;
+    }
+    let object = &objects[rng.random_range(0..objects.len())];
+    Some(string_of(&object["metadata"]["name"]))
+}
+
+/// Applies a random event, regardless of the state. Returns its description, or `None` if it was not possible.
+fn random_event(world: &mut World, rng: &mut StdRng) -> Option<String> {
+    let pod = random_name(world, "pods", rng);
+    let member = random_name(world, "statefulsets", rng);
+    let record = random_name(world, "configmaps", rng);
+
+    match rng.random_range(0..24) {
+        0..=4 => Some(scale_randomly(world, rng)),
         5 | 6 => {
             world.delete_pod(pod.as_ref()?);
             Some(format!("deletes pod {pod:?}"))
         }
         7 => {
-            world
-                .store
-                .objects
-                .remove(&key("statefulsets", set.as_ref()?));
-            Some(format!("deletes set {set:?}"))
+            world.store.remove("statefulsets", member.as_ref()?);
+            Some(format!("deletes StatefulSet {member:?}"))
         }
         8 => {
-            world
-                .store
-                .objects
-                .remove(&key("configmaps", record.as_ref()?));
+            world.store.remove("configmaps", record.as_ref()?);
             Some(format!("deletes record {record:?}"))
         }
         9 => {
-            world
-                .store
-                .change("etcdclusters", NAMESPACE, crate::model::NAME, |object| {
-                    object["status"] = serde_json::json!({});
-                });
+            world.wipe_status();
             Some("wipes the status".to_owned())
         }
         10 => {
             world.delete_all_pods();
             Some("deletes all pods".to_owned())
         }
-        11 | 12 => {
-            let member = set?;
-            if !world.can_lose(&member) {
-                return None;
-            }
-            // Delete the pod too: a lost volume is not visible while its member runs.
-            match chance.random_range(0..2) {
-                0 => world.empty_disk(&member),
-                _ => world.delete_claim(&member),
-            }
-            world.delete_pod(&format!("{member}-0"));
-            Some(format!("destroys the disk of {member}"))
-        }
+        11 | 12 => destroy_disk(world, &member?, rng),
         13 => {
-            let member = set?;
-            world.can_lose(&member).then(|| {
-                let (space, id) = world.space(&member);
-                space.corrupt(id, id);
+            let member = member?;
+            world.can_lose_data_of(&member).then(|| {
+                world.corrupt(&member, &member);
                 format!("corrupts {member}")
             })
         }
         14 => {
-            world.fail_node(pod.as_ref()?);
+            world.fail_node_of(pod.as_ref()?);
             Some(format!("fails the node of {pod:?}"))
         }
         15 => {
-            world.return_nodes();
+            world.restore_nodes();
             Some("returns all nodes".to_owned())
         }
         16 => {
@@ -115,52 +85,15 @@ fn random_event(run: &Run, chance: &mut StdRng) -> Option<String> {
             Some(format!("cordons the node of {pod:?}"))
         }
         17 => {
-            world.fill();
+            world.fill_quota_with_history();
             Some("fills the databases".to_owned())
         }
-        18 | 19 => {
-            let level = ["debug", "info", "warn"][chance.random_range(0..3)];
-            settings(&mut world, "logLevel", level.into());
-            Some(format!("asks for the log level {level}"))
-        }
-        20 => {
-            let wrong = chance.random_range(0..2) == 1;
-            let wrong = wrong.then(|| serde_json::json!({ "name": "frobnicate", "value": "x" }));
-            let said = format!("gives flags {wrong:?}");
-            let flags: Vec<serde_json::Value> = wrong.into_iter().collect();
-            settings(&mut world, "extraArgs", flags.into());
-            Some(said)
-        }
-        21 => {
-            let sleeps = chance.random_range(0..2) == 1;
-            world
-                .store
-                .change("etcdclusters", NAMESPACE, crate::model::NAME, |object| {
-                    object["spec"]["hibernated"] = sleeps.into();
-                });
-            Some(format!("lets it sleep: {sleeps}"))
-        }
-        22 if chance.random_range(0..3) == 0 => {
-            let wal = chance.random_range(0..3) > 0;
-            world
-                .store
-                .change("etcdclusters", NAMESPACE, crate::model::NAME, |object| {
-                    object["spec"]["storage"]["wal"] =
-                        serde_json::json!(wal.then(|| serde_json::json!({})));
-                });
-            Some(format!("asks for WAL volumes: {wal}"))
-        }
-        22 => {
-            let size = ["8Gi", "16Gi", "32Gi"][chance.random_range(0..3)];
-            world
-                .store
-                .change("etcdclusters", NAMESPACE, crate::model::NAME, |object| {
-                    object["spec"]["storage"]["size"] = size.into();
-                });
-            Some(format!("asks for disks of {size}"))
-        }
+        18 | 19 => Some(change_log_level(world, rng)),
+        20 => Some(toggle_unknown_flag(world, rng)),
+        21 => Some(toggle_hibernation(world, rng)),
+        22 => Some(change_storage(world, rng)),
         _ => {
-            let member = set?;
+            let member = member?;
             world.may_remove(&member).then(|| {
                 world.remove_member(&member);
                 format!("removes {member} by hand")
@@ -169,61 +102,123 @@ fn random_event(run: &Run, chance: &mut StdRng) -> Option<String> {
     }
 }
 
-fn live(seed: u64) -> Result<(), String> {
+fn scale_randomly(world: &mut World, rng: &mut StdRng) -> String {
+    let replicas = 1 + 2 * rng.random_range(0..5);
+    world.edit_cluster(|cluster| cluster["spec"]["replicas"] = json!(replicas));
+    format!("scales to {replicas} replicas")
+}
+
+fn destroy_disk(world: &mut World, member: &str, rng: &mut StdRng) -> Option<String> {
+    if !world.can_lose_data_of(member) {
+        return None;
+    }
+    match rng.random_range(0..2) {
+        0 => world.wipe_disk(member),
+        _ => world.delete_pvc(member),
+    }
+    // Delete the pod too: a lost volume is not visible while its member runs.
+    world.delete_pod(&format!("{member}-0"));
+    Some(format!("destroys the disk of {member}"))
+}
+
+fn change_log_level(world: &mut World, rng: &mut StdRng) -> String {
+    let level = ["debug", "info", "warn"][rng.random_range(0..3)];
+    world.edit_cluster(|cluster| cluster["spec"]["etcd"]["logLevel"] = level.into());
+    format!("sets the log level {level}")
+}
+
+fn toggle_unknown_flag(world: &mut World, rng: &mut StdRng) -> String {
+    let flags = match rng.random_range(0..2) {
+        1 => json!([{ "name": "frobnicate", "value": "x" }]),
+        _ => json!([]),
+    };
+    let description = format!("sets the flags {flags}");
+    world.edit_cluster(|cluster| cluster["spec"]["etcd"]["extraArgs"] = flags);
+    description
+}
+
+fn toggle_hibernation(world: &mut World, rng: &mut StdRng) -> String {
+    let hibernated = rng.random_range(0..2) == 1;
+    world.edit_cluster(|cluster| cluster["spec"]["hibernated"] = hibernated.into());
+    format!("sets hibernated to {hibernated}")
+}
+
+/// Adds or removes the WAL volumes, or changes the size of the data volumes.
+fn change_storage(world: &mut World, rng: &mut StdRng) -> String {
+    if rng.random_range(0..3) == 0 {
+        let wal = json!((rng.random_range(0..3) > 0).then(|| json!({})));
+        let description = format!("sets the WAL volumes to {wal}");
+        world.edit_cluster(|cluster| cluster["spec"]["storage"]["wal"] = wal);
+        description
+    } else {
+        let size = ["8Gi", "16Gi", "32Gi"][rng.random_range(0..3)];
+        world.edit_cluster(|cluster| cluster["spec"]["storage"]["size"] = size.into());
+        format!("sets the volume size {size}")
+    }
+}
+
+/// Injects a fault of any kind at one of the next calls, mostly at a write.
+fn arm_random_fault(world: &mut World, rng: &mut StdRng) {
+    let counts_only_writes = rng.random_range(0..4) > 0;
+    let call_number = if counts_only_writes {
+        world.writes + rng.random_range(1..6_u64)
+    } else {
+        world.calls + rng.random_range(1..60_u64)
+    };
+    let kind = FAULT_KINDS[rng.random_range(0..FAULT_KINDS.len())];
+    world.fault = Some(Fault {
+        call_number,
+        counts_only_writes,
+        kind,
+    });
+}
+
+fn play_random_run(seed: u64) -> Result<(), String> {
     runtime().block_on(async {
-        let mut chance = StdRng::seed_from_u64(seed);
-        let mut run = Run::new(plan);
-        let mut spec = sized([1, 3, 5][chance.random_range(0..3)]);
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut sim = Simulation::new(plan);
+        let mut spec = cluster_spec([1, 3, 5][rng.random_range(0..3)]);
         spec.repair.max_per_hour = 20;
-        run.play(&vec![(Do::Create(spec), End::Ready)]).await?;
-        for _ in 0..EVENTS {
-            let happened = random_event(&run, &mut chance);
-            if let Some(happened) = happened {
-                let mut world = run.world.lock();
-                let line = format!("tick {}: the test {happened}", world.tick);
+        sim.try_play(&vec![(Action::CreateCluster(spec), Expect::Ready)])
+            .await?;
+
+        for _ in 0..EVENTS_PER_RUN {
+            let event = random_event(&mut sim.world.lock(), &mut rng);
+            if let Some(event) = event {
+                let mut world = sim.world.lock();
+                let line = format!("tick {}: the test {event}", world.tick);
                 world.log.push(line);
             }
-            if chance.random_range(0..3) > 0 {
-                let mut world = run.world.lock();
-                let changes = chance.random_range(0..4) > 0;
-                let (done, ahead) = if changes {
-                    (world.changes, chance.random_range(1..6))
-                } else {
-                    (world.calls, chance.random_range(1..60))
-                };
-                world.fault = Some(Fault {
-                    at: done + ahead,
-                    changes,
-                    fate: FATES[chance.random_range(0..FATES.len())],
-                });
+            if rng.random_range(0..3) > 0 {
+                arm_random_fault(&mut sim.world.lock(), &mut rng);
             }
-            for _ in 0..chance.random_range(1..50) {
-                run.pass().await;
-                let broken = run.world.lock().broken.first().cloned();
-                if let Some(broken) = broken {
-                    return Err(run.story(&broken));
-                }
+            for _ in 0..rng.random_range(1..50) {
+                sim.reconcile().await;
+                sim.check_violations()?;
             }
         }
+
+        // All failures end, and the spec becomes valid again.
         {
-            let mut world = run.world.lock();
+            let mut world = sim.world.lock();
             world.fault = None;
-            world.return_nodes();
+            world.restore_nodes();
             world.uncordon_all();
         }
-        run.act(&Do::Spec(|spec| {
+        sim.apply(&Action::EditSpec(|spec| {
             spec.etcd.extra_args.clear();
             spec.hibernated = false;
         }));
-        play_until_converged(&mut run).await
+        sim.play_until_converged().await
     })
 }
 
 #[test]
-fn long_lives_end_as_the_spec_asks() {
-    let seed = number("CAIRN_SEED", 0);
-    let lives = number("CAIRN_LIVES", LIVES);
-    let end = seed + lives;
+fn random_event_sequences_converge() {
+    let seed = number_from_env("CAIRN_SEED", 0);
+    let runs = number_from_env("CAIRN_LIVES", DEFAULT_RUNS);
+    let end = seed + runs;
+
     // With many runs this test ends last, so it uses all processors.
     let processors = thread::available_parallelism().map_or(1, usize::from);
     let failed = Mutex::new(Vec::new());
@@ -232,15 +227,16 @@ fn long_lives_end_as_the_spec_asks() {
             let failed = &failed;
             scope.spawn(move || {
                 for seed in (first..end).step_by(processors) {
-                    if let Err(story) = live(seed) {
-                        println!("CAIRN_SEED={seed} CAIRN_LIVES=1: {story}");
+                    if let Err(report) = play_random_run(seed) {
+                        println!("CAIRN_SEED={seed} CAIRN_LIVES=1: {report}");
                         failed.lock().push(seed);
                     }
                 }
             });
         }
     });
+
     let failed = failed.into_inner();
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
-    println!("{lives} lives of {EVENTS} events");
+    println!("{runs} runs of {EVENTS_PER_RUN} events");
 }

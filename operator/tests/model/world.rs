@@ -1,18 +1,22 @@
 //! The world around the operator: the StatefulSet controller, garbage collection, kubelets with their lag, the server's
 //! real bootstrap guard, and etcd's membership rules. Time advances in ticks. Every invariant violation is recorded.
 //!
-//! This file has the state and the Kubernetes controllers. `kubelets.rs` and `servers.rs` model nodes, `members.rs`
-//! etcd's API, and `people.rs` user actions and failures. `promises.rs` has the invariants, and `certificates.rs` those
-//! of TLS trust.
+//! This file has the state and the Kubernetes controllers. `nodes.rs`, `kubelets.rs` and `servers.rs` model nodes,
+//! `members.rs` etcd's API, and `disruptions.rs` user actions and failures. `invariants.rs` has the invariants, and
+//! `certificates.rs` those of TLS trust.
 
 pub mod backups;
 pub mod certificates;
+pub mod databases;
+mod disruptions;
+mod hash;
+pub mod invariants;
 mod kubelets;
-mod members;
-mod people;
-mod promises;
+pub mod members;
+mod nodes;
+mod queries;
 mod servers;
-mod state;
+pub mod version;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,51 +35,45 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
-use crate::model::{
-    api::{self, Right, Store},
-    level::Level,
-    nodes::Nodes,
-    space::Space,
-};
-
-pub use self::members::Members;
-pub use self::promises::find_slip;
 use self::{
-    certificates::{CaLedger, Files, Mints},
-    promises::kept,
+    certificates::{CaLedger, CertificateCache, MountedCertificates},
+    databases::Databases,
+    invariants::min_available,
+    nodes::Nodes,
+    version::ClusterVersion,
 };
+use crate::model::api::{self, Permission, Store};
 
 pub const NAMESPACE: &str = "prod";
-const TICK_SECONDS: i64 = 5;
+pub const TICK_SECONDS: i64 = 5;
 /// The start time: 2026-01-01.
 const EPOCH: i64 = 1_767_225_600;
 /// The annotation that marks the default StorageClass.
-const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+const DEFAULT_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
 
-/// The outcome of a call, as fault injection decides it.
+/// How a call of the operator fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
-    Normal,
+pub enum FaultKind {
+    None,
     /// Refused with this code, without effect.
     Refuse(u16),
     /// Never answered, without effect.
     Hang,
     /// Applied, but the response is lost.
-    LoseAnswer,
+    LoseResponse,
     /// The operator is killed before the call is applied.
-    KillBefore,
+    KillOperatorBefore,
     /// The operator is killed after the call is applied.
-    KillAfter,
+    KillOperatorAfter,
 }
 
-/// One fault, at the N-th call.
+/// One fault, at one call.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
-    /// The number of the call, counted from 1.
-    pub at: u64,
-    /// Whether only mutating calls count.
-    pub changes: bool,
-    pub fate: Fate,
+    /// Counted from 1.
+    pub call_number: u64,
+    pub counts_only_writes: bool,
+    pub kind: FaultKind,
 }
 
 /// A volume, identified by the UID of its PVC.
@@ -88,25 +86,27 @@ struct Disk {
     wal: Option<String>,
 }
 
+/// A pod whose container has started.
 #[derive(Clone, Debug, Default)]
 pub struct PodProcess {
-    mounted: Option<Record>,
+    mounted_record: Option<Record>,
     /// The mounted certificates, if it uses TLS.
-    pub files: Option<Files>,
+    pub certificates: Option<MountedCertificates>,
     /// The schemes of the URLs that it listens on, for clients and members alike.
-    pub takes: BTreeSet<String>,
+    pub schemes: BTreeSet<String>,
     /// The annotations and the tick of the last refresh.
     refreshed: (Value, u64),
-    marks: BTreeSet<String>,
+    /// The bootstrap records that this pod has already followed.
+    used_record_ids: BTreeSet<String>,
     /// The cluster ID and member ID of the running server.
-    pub runs: Option<(u64, u64)>,
-    since: u64,
+    pub running_as: Option<(u64, u64)>,
+    started_at_tick: u64,
     /// Whether it is behind a network partition: it runs, but the operator's side cannot reach it.
-    pub cut: bool,
+    pub is_partitioned: bool,
     /// Whether it accepts connections from everything except the operator.
-    closed: bool,
+    blocks_operator: bool,
     /// The etcd version that its server implements.
-    release: Number,
+    etcd_version: Number,
     /// Its database quota, in MiB.
     quota: u64,
 }
@@ -116,16 +116,16 @@ pub struct PodProcess {
 struct HashJob {
     addresses: Vec<String>,
     alarms: Vec<Alarm>,
-    sums: Hashes,
+    hashes: Hashes,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Cluster {
     members: Vec<Member>,
     /// The target of the last leadership transfer. It leads while it runs.
-    chosen: Option<u64>,
-    space: Space,
-    level: Level,
+    transferee: Option<u64>,
+    databases: Databases,
+    version: ClusterVersion,
 }
 
 /// The whole model. A clone is a checkpoint.
@@ -134,80 +134,82 @@ pub struct World {
     pub store: Store,
     pub tick: u64,
     disks: BTreeMap<String, Disk>,
-    pub lives: BTreeMap<String, PodProcess>,
+    pub processes: BTreeMap<String, PodProcess>,
     /// All CAs that ever existed.
-    pub books: CaLedger,
-    /// The versions of the CA Secrets that `books` has recorded.
-    booked: BTreeMap<String, Value>,
-    pub mints: Mints,
+    pub ca_ledger: CaLedger,
+    /// The versions of the CA Secrets that the ledger has recorded.
+    recorded_ca_versions: BTreeMap<String, Value>,
+    pub certificate_cache: CertificateCache,
     clusters: BTreeMap<u64, Cluster>,
     pub nodes: Nodes,
     pub archive: backups::Archive,
     /// Members that never catch up, by name.
-    pub slow: BTreeSet<String>,
+    pub lagging_learners: BTreeSet<String>,
     /// The member that is being defragmented, and until when.
     defragmenting: Option<(u64, u64)>,
     /// The URL schemes that clients use, if the scenario has clients.
-    pub clients: BTreeSet<&'static str>,
+    pub client_schemes: BTreeSet<&'static str>,
     /// The clients that each member reports; `None` for servers that are too old for that.
-    pub connected: Option<Vec<contract::clients::Client>>,
+    pub connected_clients: Option<Vec<contract::clients::Client>>,
     /// Whether servers run out of memory unless their limit is 4Gi.
-    pub hungry: bool,
+    pub needs_4gi_memory: bool,
     /// The prefix of images that can no longer be pulled. Running pods continue.
-    pub gone_image: Option<&'static str>,
+    pub unpullable_image: Option<&'static str>,
     /// Volumes with I/O errors, by PVC. They fail for the pod with this UID, or for all pods.
-    pub bad_disks: BTreeMap<String, Option<String>>,
+    pub failing_disks: BTreeMap<String, Option<String>>,
     /// Members whose pods do not start, by name.
-    pub frozen: BTreeSet<String>,
+    pub unstartable: BTreeSet<String>,
     /// Members whose volumes cannot be attached for their next pods, by name.
-    pub detached: BTreeSet<String>,
+    pub unattachable: BTreeSet<String>,
     /// A permanent refusal by the API server: whether it refuses this body for this resource.
-    pub refuses: Option<fn(&str, &Value) -> bool>,
+    pub refuses_request: Option<fn(&str, &Value) -> bool>,
     /// The delay of the StatefulSet controller when it scales to zero, in ticks.
-    pub set_lag: u64,
+    pub scale_down_lag_ticks: u64,
     /// The tick at which each StatefulSet was scaled to zero, by UID.
-    stopped: BTreeMap<String, u64>,
+    scaled_down_at: BTreeMap<String, u64>,
     /// The running hash calculation, and the tick at which it ends.
-    summing: Option<(HashJob, u64)>,
+    hash_job: Option<(HashJob, u64)>,
     /// Members without the last entries of the log, by name.
-    pub behind: BTreeSet<String>,
+    pub with_short_log: BTreeSet<String>,
     /// Members that have the last entries of the log and do not know yet that they are committed, by name.
-    pub fuller: BTreeSet<String>,
+    pub with_uncommitted_entries: BTreeSet<String>,
     /// Members to which a leadership transfer times out, by name.
-    pub unfit: BTreeSet<String>,
+    pub failing_transferees: BTreeSet<String>,
     /// Members that a quorum recovery discarded.
-    given_up: BTreeSet<u64>,
+    discarded: BTreeSet<u64>,
     /// Whether etcd's authentication is enabled.
-    pub authenticates: bool,
+    pub is_auth_enabled: bool,
     /// Whether a user accepts that discarded members may still run (split brain).
-    pub splits: bool,
+    pub accepts_split_brain: bool,
     /// How often each EtcdCluster was bootstrapped, by UID.
-    pub founded: BTreeMap<String, u32>,
+    pub bootstraps: BTreeMap<String, u32>,
     next_id: u64,
+    /// The number of the operator's calls, reads included.
     pub calls: u64,
-    pub changes: u64,
+    pub writes: u64,
     pub fault: Option<Fault>,
     /// The RBAC permissions that the operator's requests needed.
-    pub used: BTreeSet<Right>,
+    pub used_permissions: BTreeSet<Permission>,
+    /// Notified when a fault kills the operator.
     pub killed: Arc<Notify>,
-    /// Invariant violations.
-    pub broken: Vec<String>,
+    pub violations: Vec<String>,
     /// Every change, in order.
     pub log: Vec<String>,
 }
 
-pub fn text(value: &Value) -> String {
+/// A JSON string, or "" for any other value.
+pub fn string_of(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
 /// An image that cannot be pulled.
-pub const NO_IMAGE: &str = "nowhere.test/none";
+pub const MISSING_IMAGE: &str = "nowhere.test/none";
 
 /// A pod label that a user's NetworkPolicy selects, which blocks the operator.
-pub const CLOSED: &str = "closed";
+pub const BLOCK_OPERATOR_LABEL: &str = "closed";
 
 /// A PriorityClass that does not exist. The API server refuses pods that use it.
-pub const NO_CLASS: &str = "missing";
+pub const MISSING_PRIORITY_CLASS: &str = "missing";
 
 impl World {
     pub fn new() -> Arc<Mutex<Self>> {
@@ -216,65 +218,70 @@ impl World {
             ..Self::default()
         };
         world.store.now = world.now().to_string();
-        for (class, grows) in [("standard", false), ("elastic", true)] {
-            let default = json!({ DEFAULT_CLASS: (!grows).to_string() });
+        for (class, is_expandable) in [("standard", false), ("elastic", true)] {
+            let default = json!({ DEFAULT_CLASS_ANNOTATION: (!is_expandable).to_string() });
             let class = json!({
                 "metadata": { "name": class, "annotations": default },
-                "provisioner": "model", "allowVolumeExpansion": grows,
+                "provisioner": "model", "allowVolumeExpansion": is_expandable,
             });
             world.store.create("storageclasses", "", class);
         }
-        world.make_nodes();
+        world.create_nodes();
         Arc::new(Mutex::new(world))
     }
 
     /// Counts a call and decides whether it gets the fault.
-    pub fn register_call(&mut self, changes: bool, what: &str) -> Fate {
+    pub fn register_call(&mut self, is_write: bool, description: &str) -> FaultKind {
         self.calls += 1;
-        self.changes += u64::from(changes);
+        self.writes += u64::from(is_write);
+
         let Some(fault) = self.fault else {
-            return Fate::Normal;
+            return FaultKind::None;
         };
-        if fault.changes && !changes {
-            return Fate::Normal;
+        if fault.counts_only_writes && !is_write {
+            return FaultKind::None;
         }
-        let count = if fault.changes {
-            self.changes
+
+        let count = if fault.counts_only_writes {
+            self.writes
         } else {
             self.calls
         };
-        if count == fault.at {
-            self.log
-                .push(format!("tick {}: {:?} at {what}", self.tick, fault.fate));
-            fault.fate
+        if count == fault.call_number {
+            self.log.push(format!(
+                "tick {}: {:?} at {description}",
+                self.tick, fault.kind
+            ));
+            fault.kind
         } else {
-            Fate::Normal
+            FaultKind::None
         }
     }
 
     /// The version state of each cluster.
-    pub fn levels(&self) -> impl Iterator<Item = &Level> {
-        self.clusters.values().map(|cluster| &cluster.level)
+    pub fn cluster_versions(&self) -> impl Iterator<Item = &ClusterVersion> {
+        self.clusters.values().map(|cluster| &cluster.version)
     }
 
-    pub fn kill(&mut self) {
+    pub fn kill_operator(&mut self) {
         self.killed.notify_one();
     }
 
     /// Logs a change and checks its messages.
-    pub fn changed(&mut self, what: &str, object: &Value) {
-        self.check_messages(what, object);
-        if what.contains("/events") {
+    pub fn log_write(&mut self, description: &str, object: &Value) {
+        self.check_messages(description, object);
+        if description.contains("/events") {
             return;
         }
         let record = object["data"]["record.json"].as_str().unwrap_or_default();
         self.log
-            .push(format!("tick {}: {what} {record}", self.tick));
+            .push(format!("tick {}: {description} {record}", self.tick));
     }
 
-    pub fn record_violation(&mut self, what: String) {
-        self.log.push(format!("tick {}: BROKEN {what}", self.tick));
-        self.broken.push(what);
+    pub fn record_violation(&mut self, violation: String) {
+        self.log
+            .push(format!("tick {}: BROKEN {violation}", self.tick));
+        self.violations.push(violation);
     }
 
     pub fn cluster(&self, name: &str) -> Option<EtcdCluster> {
@@ -286,110 +293,133 @@ impl World {
     pub fn tick(&mut self) {
         self.tick += 1;
         self.store.now = self.now().to_string();
-        self.end_pods();
+
+        self.terminate_pods();
         self.update_nodes();
-        self.collect();
-        self.run_sets();
+        self.collect_garbage();
+        self.run_statefulsets();
         self.stop_removed_members();
         self.run_pods();
         self.update_pod_statuses();
         self.run_backups();
+
         for id in self.clusters.keys().copied().collect::<Vec<_>>() {
-            let quotas = self.quotas(id);
-            let cluster = self.clusters.get_mut(&id).unwrap();
-            let voters = cluster.voters();
-            let voters = voters.filter_map(|voter| Some((voter, *quotas.get(&voter)?)));
-            let voters = voters.collect();
-            cluster.space.tick(voters);
-            let lives = self.lives.values();
-            let own = lives.filter(|life| life.runs.is_some_and(|(of, _)| of == id));
-            let releases: Vec<Number> = own.map(|life| life.release).collect();
-            if releases.len() == cluster.members.len() {
-                cluster.level.tick(&releases);
-            }
+            self.tick_cluster(id);
         }
-        self.check();
+        self.check_invariants();
+    }
+
+    /// Raises the alarms of an etcd cluster, and advances its version once all members run.
+    fn tick_cluster(&mut self, id: u64) {
+        let quotas = self.quotas(id);
+        let cluster = self.clusters.get_mut(&id).unwrap();
+        let voter_quotas = cluster
+            .voters()
+            .filter_map(|voter| Some((voter, *quotas.get(&voter)?)))
+            .collect();
+        cluster.databases.tick(voter_quotas);
+
+        let versions: Vec<Number> = self
+            .processes
+            .values()
+            .filter(|process| process.is_member_of(id))
+            .map(|process| process.etcd_version)
+            .collect();
+        if versions.len() == cluster.members.len() {
+            cluster.version.tick(&versions);
+        }
     }
 
     /// Removes objects whose owners are gone, and deleted PVCs that no pod uses.
-    fn collect(&mut self) {
-        let objects = self.store.objects.values();
-        let uids = objects.filter_map(|object| object["metadata"]["uid"].as_str());
-        let uids: BTreeSet<&str> = uids.collect();
+    fn collect_garbage(&mut self) {
+        let uids: BTreeSet<&str> = self
+            .store
+            .objects
+            .values()
+            .filter_map(|object| object["metadata"]["uid"].as_str())
+            .collect();
         let pods = self.store.all("pods");
-        let used: BTreeSet<String> = pods.iter().flat_map(|pod| claims_of(pod)).collect();
-        let mut gone = Vec::new();
+        let mounted_pvcs: BTreeSet<String> = pods.iter().flat_map(|pod| pvcs_of(pod)).collect();
+
+        let mut garbage = Vec::new();
         for (key, object) in &self.store.objects {
             let owners = object["metadata"]["ownerReferences"].as_array();
-            let lives = |owner: &Value| owner["uid"].as_str().is_some_and(|uid| uids.contains(uid));
-            let orphan =
-                owners.is_some_and(|owners| !owners.is_empty() && !owners.iter().any(lives));
-            let ending = object["metadata"]["deletionTimestamp"].is_string();
-            let free = match key.0.as_str() {
-                "persistentvolumeclaims" => !used.contains(&key.2),
+            let exists =
+                |owner: &Value| owner["uid"].as_str().is_some_and(|uid| uids.contains(uid));
+            let is_orphan =
+                owners.is_some_and(|owners| !owners.is_empty() && !owners.iter().any(exists));
+            let is_terminating = object["metadata"]["deletionTimestamp"].is_string();
+            let is_released = match key.0.as_str() {
+                "persistentvolumeclaims" => !mounted_pvcs.contains(&key.2),
                 "etcdclusters" | "etcdusers" | "etcdroles" => {
                     object["metadata"]["finalizers"][0].is_null()
                 }
                 plural => plural != "pods",
             };
-            if orphan || (ending && free) {
-                gone.push(key.clone());
+            if is_orphan || (is_terminating && is_released) {
+                garbage.push(key.clone());
             }
         }
-        for key in gone {
+
+        for key in garbage {
             // A pod on a failed node stays Terminating.
-            if key.0 == "pods" && self.is_stuck(&self.store.objects[&key]) {
+            if key.0 == "pods" && self.is_on_failed_node(&self.store.objects[&key]) {
                 self.delete_pod(&key.2);
                 continue;
             }
             let object = self.store.objects.remove(&key).unwrap_or_default();
-            let uid = text(&object["metadata"]["uid"]);
-            self.lives.remove(&uid);
+            let uid = string_of(&object["metadata"]["uid"]);
+            self.processes.remove(&uid);
             if key.0 == "persistentvolumeclaims" {
                 self.disks.remove(&uid);
             }
         }
     }
 
-    fn run_sets(&mut self) {
-        for set in self.store.all("statefulsets") {
-            let name = format!("{}-0", text(&set["metadata"]["name"]));
-            let there = self.store.get("pods", NAMESPACE, &name).is_some();
+    fn run_statefulsets(&mut self) {
+        for statefulset in self.store.all("statefulsets") {
+            let pod_name = format!("{}-0", string_of(&statefulset["metadata"]["name"]));
+            let has_pod = self.store.pod(&pod_name).is_some();
             let status = json!({
-                "observedGeneration": set["metadata"]["generation"],
-                "replicas": u8::from(there),
+                "observedGeneration": statefulset["metadata"]["generation"],
+                "replicas": u8::from(has_pod),
             });
-            let own = text(&set["metadata"]["name"]);
-            self.store.set_status("statefulsets", &own, status);
-            let uid = text(&set["metadata"]["uid"]);
-            let stops = set["spec"]["replicas"] == 0;
-            if !stops {
-                self.stopped.remove(&uid);
+            let statefulset_name = string_of(&statefulset["metadata"]["name"]);
+            self.store
+                .set_status("statefulsets", &statefulset_name, status);
+
+            let uid = string_of(&statefulset["metadata"]["uid"]);
+            let is_scaled_down = statefulset["spec"]["replicas"] == 0;
+            if !is_scaled_down {
+                self.scaled_down_at.remove(&uid);
             }
-            match set["spec"]["replicas"].as_i64() {
-                Some(1) if !there => {}
+            match statefulset["spec"]["replicas"].as_i64() {
+                Some(1) if !has_pod => {}
                 Some(1) => continue,
                 Some(0) => {
-                    let since = *self.stopped.entry(uid).or_insert(self.tick);
-                    if self.tick >= since + self.set_lag {
-                        self.store.end(&name, &Value::Null);
+                    let since = *self.scaled_down_at.entry(uid).or_insert(self.tick);
+                    if self.tick >= since + self.scale_down_lag_ticks {
+                        self.store.delete_pod(&pod_name, &Value::Null);
                     }
                     continue;
                 }
                 other => {
-                    self.record_violation(format!("StatefulSet of {name} has {other:?} replicas"));
+                    self.record_violation(format!(
+                        "StatefulSet of {pod_name} has {other:?} replicas"
+                    ));
                     continue;
                 }
             }
-            let template = &set["spec"]["template"];
-            if template["spec"]["priorityClassName"] == NO_CLASS {
+
+            let template = &statefulset["spec"]["template"];
+            if template["spec"]["priorityClassName"] == MISSING_PRIORITY_CLASS {
                 continue;
             }
             let mut metadata = template["metadata"].clone();
-            metadata["name"] = json!(name);
+            metadata["name"] = json!(pod_name);
             metadata["ownerReferences"] = json!([{
                 "apiVersion": "apps/v1", "kind": "StatefulSet", "controller": true,
-                "name": set["metadata"]["name"], "uid": set["metadata"]["uid"],
+                "name": statefulset["metadata"]["name"], "uid": statefulset["metadata"]["uid"],
             }]);
             let mut pod = json!({ "metadata": metadata, "spec": template["spec"] });
             pod["spec"]["nodeName"] = json!(self.schedule(&pod));
@@ -400,13 +430,13 @@ impl World {
     /// Stops the members that have learned of their removal. They do not restart.
     fn stop_removed_members(&mut self) {
         let clusters = &self.clusters;
-        let removed = |(cluster, member): (u64, u64)| {
+        let is_removed = |(cluster, member): (u64, u64)| {
             let members = clusters.get(&cluster).map(|cluster| &cluster.members);
-            members.is_some_and(|members| members.iter().all(|line| line.id != member))
+            members.is_some_and(|members| members.iter().all(|entry| entry.id != member))
         };
-        for life in self.lives.values_mut() {
-            if life.runs.is_some_and(removed) && !life.cut {
-                life.runs = None;
+        for process in self.processes.values_mut() {
+            if process.running_as.is_some_and(is_removed) && !process.is_partitioned {
+                process.running_as = None;
             }
         }
     }
@@ -417,69 +447,76 @@ impl World {
     }
 
     /// The running members of a cluster on the operator's side of a partition.
-    fn running(&self, cluster: u64) -> BTreeSet<u64> {
+    fn running_members(&self, cluster: u64) -> BTreeSet<u64> {
         self.quotas(cluster).into_keys().collect()
     }
 
     /// The quota of each running member on the operator's side of a partition.
     fn quotas(&self, cluster: u64) -> BTreeMap<u64, u64> {
-        let here = self.lives.values().filter(|life| !life.cut);
-        let runs = here.filter_map(|life| Some((life.runs?, life.quota)));
-        runs.filter(|((of, _), _)| *of == cluster)
+        self.processes
+            .values()
+            .filter(|process| !process.is_partitioned)
+            .filter_map(|process| Some((process.running_as?, process.quota)))
+            .filter(|((cluster_id, _), _)| *cluster_id == cluster)
             .map(|((_, member), quota)| (member, quota))
             .collect()
     }
 
     fn leader(&self, cluster: u64) -> Option<u64> {
-        let running = self.running(cluster);
+        let running = self.running_members(cluster);
         let voters: Vec<u64> = self.clusters.get(&cluster)?.voters().collect();
-        let up: Vec<u64> = voters
+        let running_voters: Vec<u64> = voters
             .iter()
             .copied()
             .filter(|id| running.contains(id))
             .collect();
-        let chosen = self.clusters.get(&cluster)?.chosen;
-        let chosen = chosen.filter(|chosen| up.contains(chosen));
-        (up.len() > voters.len() / 2).then(|| chosen.or_else(|| up.first().copied()))?
+        let transferee = self
+            .clusters
+            .get(&cluster)?
+            .transferee
+            .filter(|transferee| running_voters.contains(transferee));
+        (running_voters.len() > voters.len() / 2)
+            .then(|| transferee.or_else(|| running_voters.first().copied()))?
     }
 
     /// Handles an eviction by the operator, and checks that it was safe.
-    pub fn restart(&mut self, name: &str, body: &Value) -> api::ApiResponse {
-        let pod = self.store.get("pods", NAMESPACE, name).cloned();
-        let ended = self.evict(name, body);
-        if let Some(pod) = pod.filter(|_| ended.0 < 300) {
+    pub fn evict_for_operator(&mut self, name: &str, body: &Value) -> api::ApiResponse {
+        let pod = self.store.pod(name).cloned();
+        let response = self.evict(name, body);
+        if let Some(pod) = pod.filter(|_| response.0 < 300) {
             self.check_restart(&pod);
         }
-        ended
+        response
     }
 
     /// Evicts a pod if the PodDisruptionBudget allows it, as Kubernetes does.
     pub fn evict(&mut self, name: &str, body: &Value) -> api::ApiResponse {
-        let Some(pod) = self.store.get("pods", NAMESPACE, name).cloned() else {
+        let Some(pod) = self.store.pod(name).cloned() else {
             return api::failure(404, "NotFound", "not found");
         };
         for budget in self.store.all("poddisruptionbudgets") {
             let labels = budget["spec"]["selector"]["matchLabels"]
                 .as_object()
-                .cloned();
-            let labels = labels.unwrap_or_default();
+                .cloned()
+                .unwrap_or_default();
             let selects = |pod: &Value| {
-                let mut labels = labels.iter();
-                labels.all(|(key, value)| pod["metadata"]["labels"][key] == *value)
+                labels
+                    .iter()
+                    .all(|(key, value)| pod["metadata"]["labels"][key] == *value)
             };
             let pods = self.store.all("pods");
             let healthy = pods
                 .iter()
                 .filter(|pod| selects(pod) && is_ready(pod))
                 .count() as u64;
-            let all = pods.iter().filter(|pod| selects(pod)).count();
-            let least = kept(&budget, all).unwrap_or_default();
-            let left = healthy - u64::from(is_ready(&pod));
-            if selects(&pod) && pod["status"]["phase"] == "Running" && left < least {
+            let selected = pods.iter().filter(|pod| selects(pod)).count();
+            let required = min_available(&budget, selected).unwrap_or_default();
+            let healthy_after = healthy - u64::from(is_ready(&pod));
+            if selects(&pod) && pod["status"]["phase"] == "Running" && healthy_after < required {
                 return api::failure(429, "TooManyRequests", "it would violate the budget");
             }
         }
-        self.store.end(name, &body["deleteOptions"])
+        self.store.delete_pod(name, &body["deleteOptions"])
     }
 
     /// The current time.
@@ -489,14 +526,25 @@ impl World {
     }
 }
 
+impl PodProcess {
+    /// Whether its server runs as a member of this etcd cluster.
+    fn is_member_of(&self, cluster: u64) -> bool {
+        self.running_as.is_some_and(|(own, _)| own == cluster)
+    }
+}
+
 impl Cluster {
     /// Whether a voter's database uses at least 90% of its quota.
     fn is_full(&self, quotas: &BTreeMap<u64, u64>) -> bool {
         let mut voters = self.voters();
         voters.any(|voter| {
             let quota = quotas.get(&voter);
-            quota.is_some_and(|quota| self.space.size(voter) * 10 >= quota * 9)
+            quota.is_some_and(|quota| self.databases.size(voter) * 10 >= quota * 9)
         })
+    }
+
+    fn is_voter(&self, member: u64) -> bool {
+        self.voters().any(|voter| voter == member)
     }
 
     fn voters(&self) -> impl Iterator<Item = u64> {
@@ -515,18 +563,20 @@ fn is_ready(pod: &Value) -> bool {
         && pod["metadata"]["deletionTimestamp"].is_null()
 }
 
-pub fn claim_of(pod: &Value) -> String {
-    text(&pod["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"])
+pub fn data_pvc_of(pod: &Value) -> String {
+    string_of(&pod["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"])
 }
 
 /// The PVC for the WAL of a pod's member, if it has one.
-pub fn wal_claim_of(pod: &Value) -> Option<String> {
-    let mut volumes = pod["spec"]["volumes"].as_array()?.iter();
-    let wal = volumes.find(|volume| volume["name"] == "wal")?;
-    Some(text(&wal["persistentVolumeClaim"]["claimName"]))
+pub fn wal_pvc_of(pod: &Value) -> Option<String> {
+    let wal = pod["spec"]["volumes"]
+        .as_array()?
+        .iter()
+        .find(|volume| volume["name"] == "wal")?;
+    Some(string_of(&wal["persistentVolumeClaim"]["claimName"]))
 }
 
 /// The PVCs of a pod's member.
-pub fn claims_of(pod: &Value) -> impl Iterator<Item = String> + use<> {
-    std::iter::once(claim_of(pod)).chain(wal_claim_of(pod))
+pub fn pvcs_of(pod: &Value) -> impl Iterator<Item = String> + use<> {
+    std::iter::once(data_pvc_of(pod)).chain(wal_pvc_of(pod))
 }

@@ -25,7 +25,7 @@ use planner::{
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{picture::healthy_cluster, settled};
+use crate::planner::{generate::healthy_cluster, plan_until_stable};
 
 const KEYS: &str = r#"{"keys":[{"kty":"RSA"}]}"#;
 
@@ -34,7 +34,7 @@ fn now() -> Timestamp {
 }
 
 /// A cluster with TLS and authentication, whose etcd has the role `shop`.
-fn cluster(auth: Value) -> Cluster {
+fn cluster_with_auth(auth: Value) -> Cluster {
     Cluster {
         names: Names {
             namespace: "prod".into(),
@@ -61,8 +61,8 @@ fn cluster(auth: Value) -> Cluster {
     }
 }
 
-fn merge(into: &mut Value, more: Value) {
-    match more {
+fn merge(into: &mut Value, overrides: Value) {
+    match overrides {
         Value::Object(fields) if into.is_object() => {
             for (name, field) in fields {
                 merge(&mut into[name], field);
@@ -73,235 +73,261 @@ fn merge(into: &mut Value, more: Value) {
 }
 
 /// An object `app` that manages the name `app`, with these fields changed.
-fn object<K: DeserializeOwned>(more: Value) -> K {
+fn app_object<K: DeserializeOwned>(overrides: Value) -> K {
     let mut object = json!({
         "metadata": { "name": "app", "uid": "app", "generation": 1, "finalizers": [ACCESS_FINALIZER],
                       "creationTimestamp": "2026-01-02T00:00:00Z" },
         "spec": { "cluster": "db" },
         "status": { "name": "app" },
     });
-    merge(&mut object, more);
+    merge(&mut object, overrides);
     serde_json::from_value(object).unwrap()
 }
 
 /// The user `app` with the role `shop` and a certificate of its own, at rest unless `more` changes it.
-fn with_user(more: Value) -> ObservedAccess {
+fn state_with_user(overrides: Value) -> ObservedAccess {
     let mut user = json!({ "spec": { "roles": ["shop"], "certificate": {} }, "status": { "login": "Certificate" } });
-    merge(&mut user, more);
-    let mut seen = ObservedAccess {
+    merge(&mut user, overrides);
+    let mut observed = ObservedAccess {
         now: now(),
-        cluster: Some(cluster(json!({}))),
+        cluster: Some(cluster_with_auth(json!({}))),
         roles: Vec::new(),
-        users: vec![object(user)],
+        users: vec![app_object(user)],
         passwords: BTreeMap::new(),
         secrets: BTreeMap::new(),
     };
     let roles = Some(vec!["shop".to_owned()]);
-    store(&mut seen).users.insert("app".into(), roles);
-    seen
+    store_of(&mut observed).users.insert("app".into(), roles);
+    observed
 }
 
-fn own(seen: &mut ObservedAccess) -> &mut Cluster {
-    seen.cluster.as_mut().unwrap()
+fn cluster_of(observed: &mut ObservedAccess) -> &mut Cluster {
+    observed.cluster.as_mut().unwrap()
 }
 
-fn store(seen: &mut ObservedAccess) -> &mut Store {
-    own(seen).store.as_mut().unwrap()
+fn store_of(observed: &mut ObservedAccess) -> &mut Store {
+    cluster_of(observed).store.as_mut().unwrap()
 }
 
-fn go_down(seen: &mut ObservedAccess) {
-    own(seen).store = Err(ConditionReason::new("ClusterUnavailable", "down"));
+fn etcd_down(observed: &mut ObservedAccess) {
+    cluster_of(observed).store = Err(ConditionReason::new("ClusterUnavailable", "down"));
 }
 
-/// The action in words, or the reason of `Ready` if there is none.
+/// The action in words, or the reason of the condition `Ready` if there is no action.
 fn summary<K: Managed>(decision: &Decision<K>) -> String {
     match &decision.action {
         Action::Rest => {
             let ready = decision.object.common().unwrap().conditions.first();
             ready.map_or(String::new(), |ready| ready.reason.clone())
         }
-        Action::Change { changes, then } if changes.is_empty() => {
-            format!("record {:?}", then.recorded_name())
-        }
-        Action::Change { changes, .. } => words(changes),
+        Action::Change { changes, then } if changes.is_empty() => match then.recorded_name() {
+            Some(name) => format!("record the name {name}"),
+            None => "release the name".to_owned(),
+        },
+        Action::Change { changes, .. } => describe_changes(changes),
         Action::Certify { secret, .. } => format!("certify {secret}"),
         Action::DeleteSecret(secret, _) => format!("delete {secret}"),
         finalizer => format!("{finalizer:?}"),
     }
 }
 
-fn words(changes: &[Change]) -> String {
+fn describe_changes(changes: &[Change]) -> String {
     let changes: Vec<String> = changes.iter().map(Change::to_string).collect();
     changes.join("; ")
 }
 
-fn first_user(seen: &ObservedAccess) -> String {
-    summary(&plan_user(seen, &seen.users[0]))
+fn decision_for_user(observed: &ObservedAccess) -> String {
+    summary(&plan_user(observed, &observed.users[0]))
 }
 
 type Edit = fn(&mut ObservedAccess);
 
 #[test]
-fn a_name_is_finalized_recorded_and_released_in_order() {
-    let same: Edit = |_| {};
-    let absent: Edit = |seen| store(seen).users.clear();
-    let gone: Edit = |seen| seen.cluster = None;
-    let operator: Edit = |seen| own(seen).operator = "app".into();
-    let new = || json!({ "metadata": { "finalizers": [] }, "status": { "name": null } });
+fn user_name_is_recorded_and_released_in_order() {
+    let unchanged: Edit = |_| {};
+    let not_in_etcd: Edit = |observed| store_of(observed).users.clear();
+    let no_cluster: Edit = |observed| observed.cluster = None;
+    let is_operators_name: Edit = |observed| cluster_of(observed).operator = "app".into();
+
+    let new_object = || json!({ "metadata": { "finalizers": [] }, "status": { "name": null } });
     let unrecorded = |spec: Value| json!({ "spec": spec, "status": { "name": null } });
-    let deleted = |mut more: Value| {
+    let deleted = |mut overrides: Value| {
         let deleting = json!({ "metadata": { "deletionTimestamp": now().to_string() } });
-        merge(&mut more, deleting);
-        more
+        merge(&mut overrides, deleting);
+        overrides
     };
     let retain = || json!({ "spec": { "deletionPolicy": "Retain" } });
     let renamed = |policy: &str| json!({ "spec": { "username": "b", "deletionPolicy": policy } });
-    let root = || json!({ "username": "root", "adopt": true });
-    let account = json!({ "certificate": null, "serviceAccount": { "name": "a" } });
+    let adopt_root = || json!({ "username": "root", "adopt": true });
+    let service_account = json!({ "certificate": null, "serviceAccount": { "name": "a" } });
+
+    // The EtcdUser, the state of its cluster, and the planned action or the reason of `Ready`.
     for (user, edit, expected) in [
-        (json!({}), same, "Applied"),
-        (new(), absent, "AddFinalizer"),
-        (new(), same, "AlreadyExists"),
-        (new(), go_down, "ClusterUnavailable"),
-        (new(), gone, "ClusterMissing"),
-        (unrecorded(json!({})), absent, r#"record Some("app")"#),
-        (unrecorded(json!({})), same, "AlreadyExists"),
+        (json!({}), unchanged, "Applied"),
+        (new_object(), not_in_etcd, "AddFinalizer"),
+        (new_object(), unchanged, "AlreadyExists"),
+        (new_object(), etcd_down, "ClusterUnavailable"),
+        (new_object(), no_cluster, "ClusterMissing"),
+        (unrecorded(json!({})), not_in_etcd, "record the name app"),
+        (unrecorded(json!({})), unchanged, "AlreadyExists"),
         (
             unrecorded(json!({ "adopt": true })),
-            same,
-            r#"record Some("app")"#,
+            unchanged,
+            "record the name app",
         ),
-        (unrecorded(root()), same, "NameReserved"),
-        (unrecorded(account), same, "IssuerMissing"),
-        (json!({}), operator, "NameReserved"),
+        (unrecorded(adopt_root()), unchanged, "NameReserved"),
+        // An unknown issuer, and the operator's own name.
+        (unrecorded(service_account), unchanged, "IssuerMissing"),
+        (json!({}), is_operators_name, "NameReserved"),
         (
             json!({}),
-            absent,
+            not_in_etcd,
             "create the user app; grant the role shop to the user app",
         ),
-        (renamed("Delete"), same, "delete the user app"),
-        (renamed("Retain"), same, "record None"),
-        (deleted(json!({})), same, "delete the user app"),
-        (deleted(json!({})), absent, "RemoveFinalizer"),
-        (deleted(json!({})), gone, "RemoveFinalizer"),
-        (deleted(json!({})), operator, "RemoveFinalizer"),
-        (deleted(json!({})), go_down, "ClusterUnavailable"),
-        (deleted(retain()), go_down, "RemoveFinalizer"),
-        (deleted(retain()), same, "RemoveFinalizer"),
-        (deleted(unrecorded(json!({}))), same, "RemoveFinalizer"),
-        (deleted(new()), same, ""),
+        // The object gets another user name.
+        (renamed("Delete"), unchanged, "delete the user app"),
+        (renamed("Retain"), unchanged, "release the name"),
+        // The object is being deleted.
+        (deleted(json!({})), unchanged, "delete the user app"),
+        (deleted(json!({})), not_in_etcd, "RemoveFinalizer"),
+        (deleted(json!({})), no_cluster, "RemoveFinalizer"),
+        (deleted(json!({})), is_operators_name, "RemoveFinalizer"),
+        (deleted(json!({})), etcd_down, "ClusterUnavailable"),
+        (deleted(retain()), etcd_down, "RemoveFinalizer"),
+        (deleted(retain()), unchanged, "RemoveFinalizer"),
+        (deleted(unrecorded(json!({}))), unchanged, "RemoveFinalizer"),
+        (deleted(new_object()), unchanged, ""),
     ] {
-        let mut seen = with_user(user.clone());
-        edit(&mut seen);
-        assert_eq!(first_user(&seen), expected, "{user}");
+        let mut observed = state_with_user(user.clone());
+        edit(&mut observed);
+        assert_eq!(decision_for_user(&observed), expected, "{user}");
     }
 }
 
 #[test]
-fn a_deleted_name_is_recorded_first_and_deleted_again_only_after_a_restore() {
+fn deleted_name_is_deleted_again_after_restore() {
     let deleting = |policy: &str| {
         let metadata = json!({ "deletionTimestamp": now().to_string() });
         Some(json!({ "metadata": metadata, "spec": { "deletionPolicy": policy } }))
     };
-    let (same, restored) = ("0", "1");
-    // The object, whether the name is recorded, the cluster ID in the status, whether etcd has the user; and what follows.
-    for (user, recorded, applied, exists, (stays, deletes)) in [
-        (deleting("Delete"), false, same, true, (true, false)),
-        (deleting("Delete"), false, same, false, (true, false)),
-        (deleting("Retain"), true, same, true, (false, false)),
+    let renamed = Some(json!({ "spec": { "username": "b" } }));
+
+    // "recorded": the status lists the name as deleted. "restored": the cluster ID changed. "exists": etcd has the user.
+    let recorded = true;
+    let unrecorded = false;
+    let same_cluster = "0";
+    let restored = "1";
+    let exists = true;
+    let absent = false;
+    // The expected result: whether the name is in the status afterwards, and whether the user is deleted again.
+    let forget = (false, false);
+    let remember = (true, false);
+    let delete_again = (true, true);
+
+    for (user, is_recorded, cluster_id, is_in_etcd, expected) in [
         (
-            Some(json!({ "spec": { "username": "b" } })),
-            false,
-            same,
-            true,
-            (true, false),
+            deleting("Delete"),
+            unrecorded,
+            same_cluster,
+            exists,
+            remember,
         ),
-        (Some(json!({})), true, restored, true, (false, false)),
-        (None, true, same, false, (true, false)),
-        (None, true, same, true, (false, false)),
-        (None, true, restored, true, (true, true)),
-        (None, true, restored, false, (true, false)),
-        (None, false, restored, true, (false, false)),
+        (
+            deleting("Delete"),
+            unrecorded,
+            same_cluster,
+            absent,
+            remember,
+        ),
+        (deleting("Retain"), recorded, same_cluster, exists, forget),
+        (renamed, unrecorded, same_cluster, exists, remember),
+        (Some(json!({})), recorded, restored, exists, forget),
+        (None, recorded, same_cluster, absent, remember),
+        (None, recorded, same_cluster, exists, forget),
+        (None, recorded, restored, exists, delete_again),
+        (None, recorded, restored, absent, remember),
+        (None, unrecorded, restored, exists, forget),
     ] {
-        let mut seen = with_user(user.clone().unwrap_or(json!({})));
-        seen.users.retain(|_| user.is_some());
-        store(&mut seen).names = Some(AllNames {
-            users: exists.then(|| "app".to_owned()).into_iter().collect(),
+        let mut observed = state_with_user(user.clone().unwrap_or(json!({})));
+        observed.users.retain(|_| user.is_some());
+        store_of(&mut observed).names = Some(AllNames {
+            users: is_in_etcd.then(|| "app".to_owned()).into_iter().collect(),
             ..AllNames::default()
         });
-        own(&mut seen).access = Some(AccessStatus {
-            cluster_id: Some(applied.into()),
-            deleted_users: recorded.then(|| "app".to_owned()).into_iter().collect(),
+        cluster_of(&mut observed).access = Some(AccessStatus {
+            cluster_id: Some(cluster_id.into()),
+            deleted_users: is_recorded.then(|| "app".to_owned()).into_iter().collect(),
             ..AccessStatus::default()
         });
-        let status = status_before_changes(&seen, seen.cluster.as_ref().unwrap());
-        own(&mut seen).access.clone_from(&status);
-        let deletions = repeated_deletions(&seen, seen.cluster.as_ref().unwrap());
+
+        let status = status_before_changes(&observed, observed.cluster.as_ref().unwrap());
+        cluster_of(&mut observed).access.clone_from(&status);
+        let deletions = repeated_deletions(&observed, observed.cluster.as_ref().unwrap());
+        let is_remembered = !status.unwrap().deleted_users.is_empty();
         assert_eq!(
-            (
-                !status.unwrap().deleted_users.is_empty(),
-                !deletions.is_empty()
-            ),
-            (stays, deletes),
-            "{user:?} {recorded} {applied} {exists}"
+            (is_remembered, !deletions.is_empty()),
+            expected,
+            "{user:?} {is_recorded} {cluster_id} {is_in_etcd}"
         );
     }
 }
 
 /// A list that changed in each pass would keep all of these objects from being deleted.
 #[test]
-fn more_deletions_than_the_status_holds_come_to_rest() {
-    let mut seen = with_user(json!({}));
+fn deleted_names_beyond_limit_stay_stable() {
+    let mut observed = state_with_user(json!({}));
     let deleted = |name: String| {
         let metadata = json!({ "name": name, "deletionTimestamp": now().to_string() });
-        object(json!({ "metadata": metadata, "status": { "name": name } }))
+        app_object(json!({ "metadata": metadata, "status": { "name": name } }))
     };
-    seen.users = (0..600)
+    observed.users = (0..600)
         .map(|number| deleted(format!("u{number}")))
         .collect();
-    own(&mut seen).access = Some(AccessStatus {
+    cluster_of(&mut observed).access = Some(AccessStatus {
         deleted_users: vec!["earlier".into()],
         ..AccessStatus::default()
     });
-    let first = status_before_changes(&seen, seen.cluster.as_ref().unwrap());
-    own(&mut seen).access.clone_from(&first);
+    let first = status_before_changes(&observed, observed.cluster.as_ref().unwrap());
+    cluster_of(&mut observed).access.clone_from(&first);
     assert_eq!(
-        status_before_changes(&seen, seen.cluster.as_ref().unwrap()),
+        status_before_changes(&observed, observed.cluster.as_ref().unwrap()),
         first
     );
     assert_eq!(first.unwrap().deleted_users.len(), 500);
 }
 
 #[test]
-fn of_two_objects_only_one_changes_a_name() {
-    let other = |created: &str, recorded: Option<&str>| -> EtcdUser {
-        object(json!({
-            "metadata": { "name": "other", "creationTimestamp": format!("2026-01-{created}T00:00:00Z") },
+fn only_one_object_manages_a_name() {
+    let other = |created_on_day: &str, recorded: Option<&str>| -> EtcdUser {
+        app_object(json!({
+            "metadata": { "name": "other", "creationTimestamp": format!("2026-01-{created_on_day}T00:00:00Z") },
             "spec": { "username": "app", "adopt": true, "certificate": {} },
             "status": { "name": recorded },
         }))
     };
     let adopting = || json!({ "spec": { "adopt": true }, "status": { "name": null } });
     let deleted = json!({ "metadata": { "deletionTimestamp": now().to_string() } });
+
+    // The object (created on day 02), a second object for the same name, and the decision for the first.
     for (user, other, expected) in [
         (json!({}), other("01", None), "Applied"),
         (adopting(), other("03", Some("app")), "NameTaken"),
         (adopting(), other("01", None), "NameTaken"),
-        (adopting(), other("03", None), r#"record Some("app")"#),
+        (adopting(), other("03", None), "record the name app"),
         // Both have the record, as after a restore of objects with their status.
-        (json!({}), other("01", Some("app")), "record None"),
+        (json!({}), other("01", Some("app")), "release the name"),
         (deleted, other("01", Some("app")), "RemoveFinalizer"),
     ] {
-        let mut seen = with_user(user.clone());
-        seen.users.push(other);
-        assert_eq!(first_user(&seen), expected, "{user}");
+        let mut observed = state_with_user(user.clone());
+        observed.users.push(other);
+        assert_eq!(decision_for_user(&observed), expected, "{user}");
     }
 }
 
 #[test]
-fn a_password_is_written_only_when_it_differs() {
+fn password_is_written_only_when_different() {
     use PasswordCheck::{Differs, Impossible, Matches};
-    let set = "set the password of the user app";
+    let set_password = "set the password of the user app";
     let recreate = "delete the user app; create the user app; grant the role shop to the user app";
     let user = |login: Option<&str>, version: &str| {
         json!({
@@ -309,44 +335,62 @@ fn a_password_is_written_only_when_it_differs() {
             "status": { "login": login, "passwordVersion": version },
         })
     };
-    for (login, recorded, check, expected) in [
+
+    // The login and the Secret's version in the status, etcd's check of the password, and the decision.
+    for (login, recorded_version, check, expected) in [
         (Some("Password"), "1", Some(Matches), "Applied"),
-        (Some("Password"), "2", Some(Differs), set),
+        (Some("Password"), "2", Some(Differs), set_password),
         (None, "", Some(Impossible), recreate),
         (Some("Password"), "2", None, "Applied"),
-        (Some("Password"), "1", None, set),
+        (Some("Password"), "1", None, set_password),
         (Some("Certificate"), "", None, recreate),
     ] {
-        let mut seen = with_user(user(login, recorded));
+        let mut observed = state_with_user(user(login, recorded_version));
         let password = ObservedPassword {
             password: Password("sesame".into()),
             version: "2".into(),
             check,
         };
-        seen.passwords.insert("app".into(), Ok(password));
-        let decision = plan_user(&seen, &seen.users[0]);
+        observed.passwords.insert("app".into(), Ok(password));
+
+        let decision = plan_user(&observed, &observed.users[0]);
         assert_eq!(
             summary(&decision),
             expected,
-            "{login:?} {recorded} {check:?}"
+            "{login:?} {recorded_version} {check:?}"
         );
         assert!(!format!("{decision:?}").contains("sesame"));
         // The version is recorded only once etcd has the password.
         let version = decision.object.status.unwrap().password_version.unwrap();
-        assert_eq!(version, if expected == "Applied" { "2" } else { recorded });
-        own(&mut seen).names.secure = false;
-        assert_eq!(first_user(&seen), "TLSRequired");
+        assert_eq!(
+            version,
+            if expected == "Applied" {
+                "2"
+            } else {
+                recorded_version
+            }
+        );
+        cluster_of(&mut observed).names.secure = false;
+        assert_eq!(decision_for_user(&observed), "TLSRequired");
     }
+
     // Without its Secret a user is not created, but an existing one loses roles.
-    let mut seen = with_user(user(Some("Password"), "1"));
-    assert_eq!(first_user(&seen), "SecretMissing");
-    seen.users[0].spec.roles.clear();
-    assert_eq!(first_user(&seen), "revoke the role shop from the user app");
-    store(&mut seen).users.clear();
-    assert_eq!(first_user(&seen), "SecretMissing");
+    let mut observed = state_with_user(user(Some("Password"), "1"));
+    assert_eq!(decision_for_user(&observed), "SecretMissing");
+    observed.users[0].spec.roles.clear();
+    assert_eq!(
+        decision_for_user(&observed),
+        "revoke the role shop from the user app"
+    );
+    store_of(&mut observed).users.clear();
+    assert_eq!(decision_for_user(&observed), "SecretMissing");
+
     for login in [json!("Password"), Value::Null] {
-        let seen = with_user(json!({ "status": { "login": login } }));
-        assert_eq!(first_user(&seen), "discard any password of the user app");
+        let observed = state_with_user(json!({ "status": { "login": login } }));
+        assert_eq!(
+            decision_for_user(&observed),
+            "discard any password of the user app"
+        );
     }
 }
 
@@ -364,23 +408,24 @@ fn a_user_for_tokens_never_has_a_password() {
         ),
         (None, "delete the user app; create the user app"),
     ] {
-        let mut seen = with_user(json!({ "spec": token, "status": { "login": login } }));
-        own(&mut seen).spec = cluster(json!({ "issuers": [issuer] })).spec;
-        assert_eq!(first_user(&seen), expected, "{login:?}");
+        let mut observed = state_with_user(json!({ "spec": token, "status": { "login": login } }));
+        cluster_of(&mut observed).spec = cluster_with_auth(json!({ "issuers": [issuer] })).spec;
+        assert_eq!(decision_for_user(&observed), expected, "{login:?}");
     }
 }
 
 #[test]
-fn a_certificate_follows_the_ca_the_name_and_the_time() {
+fn user_certificate_follows_ca_name_and_age() {
     let new_ca = || {
         let ca = issue::authority(Side::Client, now()).unwrap();
         Issuer::read(&ca.certificate, &ca.key).unwrap()
     };
-    let (ca, other) = (new_ca(), new_ca());
-    let secret = |issuer: &Issuer, name: &str, owner: &str, trusted: &str| {
-        let own = issue::sign(
+    let ca = new_ca();
+    let other_ca = new_ca();
+    let secret = |issuer: &Issuer, common_name: &str, owner: &str, trusted: &str| {
+        let issued = issue::sign(
             issuer,
-            name,
+            common_name,
             &BTreeSet::new(),
             Use::Client,
             now(),
@@ -388,73 +433,86 @@ fn a_certificate_follows_the_ca_the_name_and_the_time() {
         );
         Some(ObservedSecret {
             owners: vec![owner.to_owned()],
-            certificate: Certificate::read(&own.unwrap().certificate).pop(),
+            certificate: Certificate::read(&issued.unwrap().certificate).pop(),
             trusted: trusted.to_owned(),
             ..ObservedSecret::default()
         })
     };
-    let good = || secret(&ca, "app", "app", "bundle");
-    let same: Edit = |_| {};
-    let late: Edit = |seen| seen.now += SignedDuration::from_hours(61 * 24);
-    let external: Edit = |seen| own(seen).signer = None;
-    for (name, found, edit, expected) in [
-        ("own", good(), same, "Applied"),
-        ("own", None, same, "certify own"),
-        ("own", None, go_down, "certify own"),
-        ("own", good(), late, "certify own"),
+
+    let valid = || secret(&ca, "app", "app", "bundle");
+    let unchanged: Edit = |_| {};
+    let renewal_due: Edit = |observed| observed.now += SignedDuration::from_hours(61 * 24);
+    let no_signing_ca: Edit = |observed| cluster_of(observed).signer = None;
+
+    // The Secret that the spec names, the Secret "own" as it is stored, another change, and the decision.
+    for (secret_name, stored, edit, expected) in [
+        ("own", valid(), unchanged, "Applied"),
+        ("own", None, unchanged, "certify own"),
+        ("own", None, etcd_down, "certify own"),
+        ("own", valid(), renewal_due, "certify own"),
+        // Issued by another CA, for another name, or with an older bundle.
         (
             "own",
-            secret(&other, "app", "app", "bundle"),
-            same,
+            secret(&other_ca, "app", "app", "bundle"),
+            unchanged,
             "certify own",
         ),
         (
             "own",
             secret(&ca, "before", "app", "bundle"),
-            same,
+            unchanged,
             "certify own",
         ),
         (
             "own",
             secret(&ca, "app", "app", "older"),
-            same,
+            unchanged,
             "certify own",
         ),
+        // The Secret belongs to another object.
         (
             "own",
             secret(&ca, "app", "other", "bundle"),
-            same,
+            unchanged,
             "SecretTaken",
         ),
-        ("own", None, external, "NoSigningCA"),
-        ("db-7-tls", None, same, "SecretTaken"),
-        ("next", good(), same, "delete own"),
+        ("own", None, no_signing_ca, "NoSigningCA"),
+        ("db-7-tls", None, unchanged, "SecretTaken"),
+        // The spec names another Secret now.
+        ("next", valid(), unchanged, "delete own"),
         (
             "next",
             secret(&ca, "app", "other", "bundle"),
-            same,
+            unchanged,
             "certify next",
         ),
     ] {
-        let mut seen = with_user(json!({
-            "spec": { "certificate": { "secretName": name } },
+        let mut observed = state_with_user(json!({
+            "spec": { "certificate": { "secretName": secret_name } },
             "status": { "certificateSecret": "own" },
         }));
-        own(&mut seen).signer = Some(Signer {
+        cluster_of(&mut observed).signer = Some(Signer {
             issuer: ca.clone(),
             trusted: "bundle".into(),
         });
-        seen.secrets
-            .extend(found.map(|found| ("own".into(), found)));
-        edit(&mut seen);
-        assert_eq!(first_user(&seen), expected, "{name} {:?}", seen.secrets);
+        observed
+            .secrets
+            .extend(stored.map(|stored| ("own".into(), stored)));
+        edit(&mut observed);
+        assert_eq!(
+            decision_for_user(&observed),
+            expected,
+            "{secret_name} {:?}",
+            observed.secrets
+        );
     }
 }
 
 #[test]
 fn a_role_gets_exactly_its_permissions() {
     let grant = |key: &str, end: &str, access| {
-        let (key, end) = (key.into(), end.into());
+        let key = key.into();
+        let end = end.into();
         (Keys { key, end }, Some(access))
     };
     let read = |keys: Value| {
@@ -462,10 +520,10 @@ fn a_role_gets_exactly_its_permissions() {
         merge(&mut permission, keys);
         permission
     };
-    let (key, prefix) = (
-        || read(json!({ "key": "a" })),
-        || read(json!({ "prefix": "a" })),
-    );
+    let key = || read(json!({ "key": "a" }));
+    let prefix = || read(json!({ "prefix": "a" }));
+
+    // The permissions in the spec, the key ranges that etcd grants now, and the decision.
     for (permissions, granted, expected) in [
         (
             json!([prefix()]),
@@ -506,61 +564,86 @@ fn a_role_gets_exactly_its_permissions() {
             "revoke the key a from the role app; grant Read on the key a to the role app",
         ),
     ] {
-        let mut seen = with_user(json!({}));
-        let role: EtcdRole = object(json!({ "spec": { "permissions": permissions } }));
-        seen.roles.push(role.clone());
-        store(&mut seen).roles.insert("app".into(), Some(granted));
-        assert_eq!(summary(&plan_role(&seen, &role)), expected, "{permissions}");
+        let mut observed = state_with_user(json!({}));
+        let role: EtcdRole = app_object(json!({ "spec": { "permissions": permissions } }));
+        observed.roles.push(role.clone());
+        store_of(&mut observed)
+            .roles
+            .insert("app".into(), Some(granted));
+        assert_eq!(
+            summary(&plan_role(&observed, &role)),
+            expected,
+            "{permissions}"
+        );
     }
 }
 
-fn reason(plan: &SettingsPlan) -> (bool, &'static str) {
-    let (holds, because) = plan.condition.as_ref().unwrap();
-    (*holds, because.reason)
+/// Whether the planned condition is true, and its reason.
+fn condition_of(plan: &SettingsPlan) -> (bool, &'static str) {
+    let (holds, cause) = plan.condition.as_ref().unwrap();
+    (*holds, cause.reason)
 }
 
 #[test]
-fn authentication_is_enabled_only_if_the_operator_stays_root() {
-    let all = "create the user root; create the role root; grant the role root to the user root; enable authentication";
+fn authentication_needs_operator_as_root() {
+    let enable_all = "create the user root; create the role root; grant the role root to the user root; enable authentication";
     type Edit = fn(&mut Cluster);
-    let same: Edit = |_| {};
-    let plain: Edit = |cluster| cluster.names.secure = false;
-    let both: Edit = |cluster| cluster.names.accepts_tls_and_plaintext = true;
-    let named: Edit = |cluster| cluster.operator = "admin".into();
-    let admin: Edit = |cluster| {
+    let unchanged: Edit = |_| {};
+    let without_tls: Edit = |cluster| cluster.names.secure = false;
+    let during_tls_change: Edit = |cluster| cluster.names.accepts_tls_and_plaintext = true;
+    let operator_not_root: Edit = |cluster| cluster.operator = "admin".into();
+    let operator_has_root_role: Edit = |cluster| {
         cluster.operator = "admin".into();
         let users = &mut cluster.store.as_mut().unwrap().users;
         users.insert("admin".into(), Some(vec!["root".into()]));
     };
-    for (desired, enabled, edit, changes, expected) in [
-        (true, false, same, all, (false, "Applying")),
-        (true, false, admin, all, (false, "Applying")),
-        (true, false, named, "", (false, "OperatorNotRoot")),
-        (true, false, plain, "", (false, "TLSRequired")),
-        (true, false, both, "", (false, "TLSRequired")),
-        (true, true, same, "", (true, "AuthenticationEnabled")),
+    let on = true;
+    let off = false;
+
+    // The spec, etcd's state, another change, the planned changes, and the condition's status and reason.
+    for (desired, is_enabled, edit, changes, expected) in [
+        (on, off, unchanged, enable_all, (false, "Applying")),
         (
-            false,
-            true,
-            same,
+            on,
+            off,
+            operator_has_root_role,
+            enable_all,
+            (false, "Applying"),
+        ),
+        (on, off, operator_not_root, "", (false, "OperatorNotRoot")),
+        (on, off, without_tls, "", (false, "TLSRequired")),
+        (on, off, during_tls_change, "", (false, "TLSRequired")),
+        (on, on, unchanged, "", (true, "AuthenticationEnabled")),
+        (
+            off,
+            on,
+            unchanged,
             "disable authentication",
             (false, "Applying"),
         ),
-        (false, false, plain, "", (true, "AuthenticationOff")),
+        (off, off, without_tls, "", (true, "AuthenticationOff")),
     ] {
-        let mut cluster = cluster(json!({ "enabled": desired }));
-        cluster.store.as_mut().unwrap().version.enabled = enabled;
+        let mut cluster = cluster_with_auth(json!({ "enabled": desired }));
+        cluster.store.as_mut().unwrap().version.enabled = is_enabled;
         edit(&mut cluster);
         let plan = plan_settings(&cluster, &ObservedSettings::default());
-        assert_eq!((&*words(&plan.changes), reason(&plan)), (changes, expected));
+        assert_eq!(
+            (&*describe_changes(&plan.changes), condition_of(&plan)),
+            (changes, expected)
+        );
         assert_eq!(plan.step, None);
     }
-    let unmanaged = plan_settings(&cluster(Value::Null), &ObservedSettings::default());
+
+    let unmanaged = plan_settings(
+        &cluster_with_auth(Value::Null),
+        &ObservedSettings::default(),
+    );
     assert_eq!((unmanaged.changes, unmanaged.condition), (Vec::new(), None));
 }
 
-fn with_kubernetes() -> ObservedSettings {
-    let (url, keys) = ("https://kubernetes.test".into(), KEYS.into());
+fn with_kubernetes_issuer() -> ObservedSettings {
+    let url = "https://kubernetes.test".into();
+    let keys = KEYS.into();
     ObservedSettings {
         kubernetes: Some(Ok(KubernetesIssuer { url, keys })),
         ..ObservedSettings::default()
@@ -568,7 +651,7 @@ fn with_kubernetes() -> ObservedSettings {
 }
 
 /// The ConfigMap that a plan writes, and the issuers in it.
-fn written(plan: &SettingsPlan) -> (ObservedConfigMap, Value) {
+fn written_config_map(plan: &SettingsPlan) -> (ObservedConfigMap, Value) {
     let Some(Step::WriteMap { files, .. }) = &plan.step else {
         panic!("{plan:?}");
     };
@@ -582,8 +665,8 @@ fn written(plan: &SettingsPlan) -> (ObservedConfigMap, Value) {
 }
 
 #[test]
-fn an_invalid_issuer_is_left_out_and_the_others_stay() {
-    for (more, words) in [
+fn invalid_issuer_is_omitted() {
+    for (overrides, expected_message) in [
         (json!({ "userPrefix": "kubernetes:system:" }), "userPrefix"),
         (json!({ "userPrefix": "ro" }), "the user root"),
         (json!({ "url": "https://kubernetes.test" }), "same url"),
@@ -595,62 +678,69 @@ fn an_invalid_issuer_is_left_out_and_the_others_stay() {
         (json!({ "certificateAuthority": "text" }), "PEM"),
     ] {
         let mut issuer = json!({ "name": "own", "url": "https://own.test", "audiences": ["a"] });
-        merge(&mut issuer, more);
-        let cluster = cluster(json!({ "serviceAccounts": {}, "issuers": [issuer] }));
-        let plan = plan_settings(&cluster, &with_kubernetes());
+        merge(&mut issuer, overrides);
+        let cluster = cluster_with_auth(json!({ "serviceAccounts": {}, "issuers": [issuer] }));
+        let plan = plan_settings(&cluster, &with_kubernetes_issuer());
         let expected = json!([{
             "name": "kubernetes", "url": "https://kubernetes.test", "audiences": ["db-client.prod.svc"],
             "jwksFile": "/access/kubernetes.jwks", "userPrefix": "kubernetes:",
         }]);
-        assert_eq!(written(&plan).1, expected);
-        assert_eq!(reason(&plan), (false, "InvalidIssuer"));
+        assert_eq!(written_config_map(&plan).1, expected);
+        assert_eq!(condition_of(&plan), (false, "InvalidIssuer"));
         let message = plan.condition.unwrap().1.message;
-        assert!(message.contains(words), "{message}");
+        assert!(message.contains(expected_message), "{message}");
     }
 }
 
 #[test]
-fn members_keep_their_keys_and_their_config_map_while_they_need_them() {
-    let (with, without) = (
-        cluster(json!({ "serviceAccounts": {} })),
-        cluster(Value::Null),
-    );
-    let mut seen = with_kubernetes();
-    let (map, _) = written(&plan_settings(&with, &seen));
-    seen.kubernetes = Some(Err("forbidden".into()));
-    let plan = plan_settings(&with, &seen);
+fn issuer_keys_stay_while_members_need_them() {
+    let with_issuer = cluster_with_auth(json!({ "serviceAccounts": {} }));
+    let without_auth = cluster_with_auth(Value::Null);
+    let mut observed = with_kubernetes_issuer();
+    let (map, _) = written_config_map(&plan_settings(&with_issuer, &observed));
+    observed.kubernetes = Some(Err("forbidden".into()));
+    let plan = plan_settings(&with_issuer, &observed);
     assert_eq!(
-        (written(&plan).1, reason(&plan)),
+        (written_config_map(&plan).1, condition_of(&plan)),
         (json!([]), (false, "KeysUnavailable"))
     );
-    seen.map = Some(map.clone());
-    let plan = plan_settings(&with, &seen);
-    assert_eq!((reason(&plan), plan.step), ((true, "KeysStale"), None));
+    observed.map = Some(map.clone());
+    let plan = plan_settings(&with_issuer, &observed);
+    assert_eq!(
+        (condition_of(&plan), plan.step),
+        ((true, "KeysStale"), None)
+    );
 
-    seen.pods = vec![ObservedPod::default()];
-    assert_eq!(reason(&plan_settings(&with, &seen)), (false, "Applying"));
-    (seen.pods[0].mounts, seen.are_sets_updated) = (true, true);
-    let step = plan_settings(&with, &seen).step;
+    observed.pods = vec![ObservedPod::default()];
+    assert_eq!(
+        condition_of(&plan_settings(&with_issuer, &observed)),
+        (false, "Applying")
+    );
+    (observed.pods[0].mounts, observed.are_sets_updated) = (true, true);
+    let step = plan_settings(&with_issuer, &observed).step;
     assert!(matches!(step, Some(Step::Announce { .. })), "{step:?}");
     // Removed issuers are refused at once, also while restarts are held back.
-    assert_eq!(written(&plan_settings(&without, &seen)).1, json!([]));
-    seen.pods.clear();
-    let step = plan_settings(&without, &seen).step;
+    assert_eq!(
+        written_config_map(&plan_settings(&without_auth, &observed)).1,
+        json!([])
+    );
+    observed.pods.clear();
+    let step = plan_settings(&without_auth, &observed).step;
     assert!(matches!(step, Some(Step::DeleteMap(_))), "{step:?}");
 
-    seen.map = Some(ObservedConfigMap::default());
-    let plan = plan_settings(&with, &seen);
+    observed.map = Some(ObservedConfigMap::default());
+    let plan = plan_settings(&with_issuer, &observed);
     assert_eq!(
-        (reason(&plan), plan.step),
+        (condition_of(&plan), plan.step),
         ((false, "ConfigMapTaken"), None)
     );
-    assert_eq!(plan_settings(&without, &seen).step, None);
+    assert_eq!(plan_settings(&without_auth, &observed).step, None);
 }
 
 #[test]
 fn invalid_limits_leave_the_previous_ones() {
     let plan = |limits: Value, map: Option<ObservedConfigMap>| {
-        let mut cluster = cluster(Value::Null);
+        let mut cluster = cluster_with_auth(Value::Null);
         cluster.spec.client_limits = serde_json::from_value(limits).unwrap();
         plan_settings(
             &cluster,
@@ -660,19 +750,22 @@ fn invalid_limits_leave_the_previous_ones() {
             },
         )
     };
+
     let clients =
         json!([{ "name": "*", "bytesPerSecond": "1Mi", "leases": 0 }, { "name": "root" }]);
     let valid = plan(json!({ "clients": clients, "fairShare": {} }), None);
-    assert_eq!(reason(&valid), (true, "Applied"));
-    let (map, _) = written(&valid);
+    assert_eq!(condition_of(&valid), (true, "Applied"));
+    let (map, _) = written_config_map(&valid);
     let file: Value = serde_json::from_str(&map.files["limits.json"]).unwrap();
     let clients =
         json!([{ "name": "*", "bytesPerSecond": 1 << 20, "leases": 0 }, { "name": "root" }]);
     assert_eq!(file, json!({ "clients": clients, "fairShare": {} }));
+
     let pattern = plan(json!({ "prefixes": [{ "prefix": "/events/*" }] }), None);
-    assert_eq!(reason(&pattern), (true, "LimitNeverMatches"));
-    assert!(written(&pattern).0.files["limits.json"].contains("/events/*"));
-    for (limits, words) in [
+    assert_eq!(condition_of(&pattern), (true, "LimitNeverMatches"));
+    assert!(written_config_map(&pattern).0.files["limits.json"].contains("/events/*"));
+
+    for (limits, expected_message) in [
         (
             json!({ "clients": [{ "name": "a*" }, { "name": "ab*" }] }),
             "clients[1] never applies",
@@ -691,29 +784,29 @@ fn invalid_limits_leave_the_previous_ones() {
         ),
     ] {
         let first = plan(limits.clone(), None);
-        assert_eq!(written(&first).0.files["limits.json"], "{}\n");
+        assert_eq!(written_config_map(&first).0.files["limits.json"], "{}\n");
         let later = plan(limits, Some(map.clone()));
         assert_eq!(
-            (reason(&later), &later.step),
+            (condition_of(&later), &later.step),
             ((false, "InvalidLimits"), &None)
         );
         let message = later.condition.unwrap().1.message;
-        assert!(message.contains(words), "{message}");
+        assert!(message.contains(expected_message), "{message}");
     }
 }
 
 #[test]
-fn a_server_that_lacks_a_flag_is_reported_with_the_field() {
-    let mut seen = healthy_cluster(3);
-    let pod = seen.members.get_mut(&2).unwrap().pod.as_mut().unwrap();
+fn unsupported_flag_is_reported_with_its_field() {
+    let mut observed = healthy_cluster(3);
+    let pod = observed.members.get_mut(&2).unwrap().pod.as_mut().unwrap();
     (pod.ready, pod.running) = (false, false);
     pod.refused = Some(contract::Termination {
         reason: INVALID_FLAGS.into(),
         message: "flag provided but not defined: -cairn-oidc-file".into(),
         exit_code: 2,
     });
-    let (seen, _) = settled(seen);
-    let stalled = seen.status.condition("Stalled").unwrap();
+    let (observed, _) = plan_until_stable(observed);
+    let stalled = observed.status.condition("Stalled").unwrap();
     assert_eq!(stalled.reason, "FieldRefused");
     assert!(stalled.message.contains("refuses spec.auth"), "{stalled:?}");
 }

@@ -5,100 +5,106 @@ use crds::status::condition::BACKUP_HEALTHY;
 use planner::{observed::Observed, plan::Step};
 use serde_json::{from_value, json};
 
-use super::{
-    picture::{ago, healthy_cluster},
-    settled,
+use crate::planner::{
+    generate::{healthy_cluster, in_minutes, minutes_ago},
+    plan_until_stable,
 };
 
 /// The window of a healthy cluster, in milliseconds. It has no whole second.
 const WINDOW: (i64, i64) = (10_200, 10_800);
 
-fn backed_up() -> Observed {
-    let mut seen = settled(healthy_cluster(3)).0;
+fn cluster_with_backups() -> Observed {
+    let mut observed = plan_until_stable(healthy_cluster(3)).0;
     let backup = json!({ "volume": { "claimName": "backups" }, "baseInterval": "1h" });
-    seen.spec.backup = from_value(backup).unwrap();
-    seen.spec.network_policy.enabled = false;
-    seen.network_policy = None;
-    seen.backups.archiver = Some((Default::default(), true));
-    seen.backups.report = Some(Report {
-        cluster_id: seen.status.cluster_id.clone().unwrap(),
+    observed.spec.backup = from_value(backup).unwrap();
+    observed.spec.network_policy.enabled = false;
+    observed.network_policy = None;
+    observed.backups.archiver = Some((Default::default(), true));
+    observed.backups.report = Some(Report {
+        cluster_id: observed.status.cluster_id.clone().unwrap(),
         recoverable_from: Some(WINDOW.0),
         recoverable_to: Some(WINDOW.1),
-        last_base: Some(ago(20).as_millisecond()),
+        last_base: Some(minutes_ago(20).as_millisecond()),
         listed: Some(1),
         ..Report::default()
     });
-    settled(seen).0
+    plan_until_stable(observed).0
 }
 
-fn report(seen: &mut Observed) -> &mut Report {
-    seen.backups.report.as_mut().unwrap()
+fn report_of(observed: &mut Observed) -> &mut Report {
+    observed.backups.report.as_mut().unwrap()
 }
 
-fn add_problem(seen: &mut Observed, reason: &str) {
-    report(seen).problems.push(Problem {
+fn add_problem(observed: &mut Observed, reason: &str) {
+    report_of(observed).problems.push(Problem {
         reason: reason.into(),
         message: "it fails".into(),
     });
 }
 
-fn window(seen: &Observed) -> Option<(i64, i64)> {
-    let backup = seen.status.backup.clone()?;
+fn recovery_window(observed: &Observed) -> Option<(i64, i64)> {
+    let backup = observed.status.backup.clone()?;
     let (from, to) = backup.recoverable_from.zip(backup.recoverable_to)?;
     Some((from.0.as_millisecond(), to.0.as_millisecond()))
 }
 
 /// The status was written a moment ago, and in half of the runs a step is due. Neither delays bad news.
 #[test]
-fn the_status_never_promises_more_than_the_report() {
+fn status_never_promises_more_than_report() {
+    // A change of the archiver's report, the expected reason of BackupHealthy, and the expected recovery window.
     type Row = (fn(&mut Observed), &'static str, Option<(i64, i64)>);
     let rows: [Row; 8] = [
         (|_| {}, "Archiving", Some(WINDOW)),
         (
-            |seen| add_problem(seen, "StoreFailing"),
+            |observed| add_problem(observed, "StoreFailing"),
             "StoreFailing",
             Some(WINDOW),
         ),
         (
-            |seen| {
-                add_problem(seen, "ArchiveLost");
-                report(seen).recoverable_from = None;
+            |observed| {
+                add_problem(observed, "ArchiveLost");
+                report_of(observed).recoverable_from = None;
             },
             "ArchiveLost",
             None,
         ),
         (
-            |seen| report(seen).recoverable_from = None,
+            |observed| report_of(observed).recoverable_from = None,
             "AwaitingBase",
             None,
         ),
         (
-            |seen| report(seen).recoverable_from = Some(10_500),
+            |observed| report_of(observed).recoverable_from = Some(10_500),
             "Archiving",
             Some((10_500, 10_800)),
         ),
         (
-            |seen| report(seen).recoverable_to = Some(10_500),
+            |observed| report_of(observed).recoverable_to = Some(10_500),
             "Archiving",
             Some((10_200, 10_500)),
         ),
         (
-            |seen| *report(seen) = Report::default(),
+            |observed| *report_of(observed) = Report::default(),
             "AwaitingBase",
             None,
         ),
-        (|seen| seen.backups.report = None, "ArchiverStarting", None),
+        (
+            |observed| observed.backups.report = None,
+            "ArchiverStarting",
+            None,
+        ),
     ];
+
     for (row, (change, reason, expected)) in rows.into_iter().enumerate() {
         for is_step_due in [false, true] {
-            let mut seen = backed_up();
-            change(&mut seen);
-            seen.peer_service = Some(!is_step_due);
-            let (seen, step) = settled(seen);
+            let mut observed = cluster_with_backups();
+            change(&mut observed);
+            observed.peer_service = Some(!is_step_due);
+            let (observed, step) = plan_until_stable(observed);
             assert_eq!(step == Step::ApplyPeerService, is_step_due);
-            let healthy = seen.status.condition(BACKUP_HEALTHY).unwrap();
+            let healthy = observed.status.condition(BACKUP_HEALTHY).unwrap();
             assert_eq!(
-                (&*healthy.reason, window(&seen)),
+                (&*healthy.reason, recovery_window(&observed)),
                 (reason, expected),
                 "row {row}"
             );
@@ -108,19 +114,19 @@ fn the_status_never_promises_more_than_the_report() {
 }
 
 #[test]
-fn the_next_base_stays_due_while_the_archiver_is_down_but_not_in_hibernation() {
-    let next = |seen| {
-        settled(seen)
+fn next_base_stays_due_unless_hibernated() {
+    let next_base = |observed| {
+        plan_until_stable(observed)
             .0
             .status
             .backup
             .unwrap()
             .next_base
-            .map(|at| at.0)
+            .map(|time| time.0)
     };
-    let mut seen = backed_up();
-    seen.backups.report = None;
-    assert_eq!(next(seen.clone()), Some(ago(-40)));
-    seen.spec.hibernated = true;
-    assert_eq!(next(seen), None);
+    let mut observed = cluster_with_backups();
+    observed.backups.report = None;
+    assert_eq!(next_base(observed.clone()), Some(in_minutes(40)));
+    observed.spec.hibernated = true;
+    assert_eq!(next_base(observed), None);
 }

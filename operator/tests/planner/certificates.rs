@@ -13,78 +13,82 @@ use planner::{
     observed::Observed,
     pki::{
         Authority, CaBundles, Certificate, ClientSecret, Issuer, LEAF_LIFE, MemberCertificates,
-        Pki, Pod, Port, PresentedCertificates, step::Step as Certify, subject_alt_names,
+        Pki, Pod, Port, PresentedCertificates, step::Step as CertificateStep, subject_alt_names,
     },
     plan::{Facts, Step},
 };
 use proptest::prelude::*;
 
 use crate::planner::{
-    picture::{Dice, healthy_cluster, names},
-    promises::{is_suspended, runs},
-    settled,
+    generate::{RandomBytes, arbitrary_state, cluster_names, healthy_cluster, record_tls_mode},
+    invariants::{has_bootstrapped, is_suspended},
+    plan_until_stable,
 };
 
 /// The number of CAs for each side.
-const ISSUERS: usize = 3;
+const CA_COUNT: usize = 3;
 /// The number of members that a state may have.
-const NUMBERS: i64 = 4;
+const MEMBER_COUNT: i64 = 4;
 
 static NOW: LazyLock<Timestamp> = LazyLock::new(|| "2026-01-01T00:00:00Z".parse().unwrap());
 
 static CAS: LazyLock<BTreeMap<Side, Vec<Issuer>>> = LazyLock::new(|| {
     let issuer = |side| {
-        let minted = issue::authority(side, *NOW - SignedDuration::from_hours(24)).unwrap();
-        Issuer::read(&minted.certificate, &minted.key).unwrap()
+        let issued = issue::authority(side, *NOW - SignedDuration::from_hours(24)).unwrap();
+        Issuer::read(&issued.certificate, &issued.key).unwrap()
     };
-    let all = |side| (side, (0..ISSUERS).map(|_| issuer(side)).collect());
+    let all = |side| (side, (0..CA_COUNT).map(|_| issuer(side)).collect());
     Side::ALL.map(all).into()
 });
 
 /// Certificates by side, member, CA and whether they are due for renewal.
 static LEAVES: LazyLock<BTreeMap<(Side, i64, usize, bool), Certificate>> = LazyLock::new(|| {
-    let mut all = BTreeMap::new();
+    let mut leaves = BTreeMap::new();
     for side in Side::ALL {
-        for (number, ca, old) in (0..NUMBERS).flat_map(|number| {
-            (0..ISSUERS).flat_map(move |ca| [false, true].map(|old| (number, ca, old)))
+        for (number, ca, is_due) in (0..MEMBER_COUNT).flat_map(|number| {
+            (0..CA_COUNT).flat_map(move |ca| [false, true].map(|is_due| (number, ca, is_due)))
         }) {
-            let days = if old { 70 } else { 1 };
-            let made = *NOW - SignedDuration::from_hours(24 * days);
-            let hosts = subject_alt_names(&names(), number, side, "cluster.local", &[]);
+            let days = if is_due { 70 } else { 1 };
+            let issued_at = *NOW - SignedDuration::from_hours(24 * days);
+            let hosts = subject_alt_names(&cluster_names(), number, side, "cluster.local", &[]);
             let issuer = &CAS[&side][ca];
-            let minted = issue::sign(issuer, "db", &hosts, Use::Member, made, LEAF_LIFE);
-            let leaf = Certificate::read(&minted.unwrap().certificate).remove(0);
-            all.insert((side, number, ca, old), leaf);
+            let issued = issue::sign(issuer, "db", &hosts, Use::Member, issued_at, LEAF_LIFE);
+            let leaf = Certificate::read(&issued.unwrap().certificate).remove(0);
+            leaves.insert((side, number, ca, is_due), leaf);
         }
     }
-    all
+    leaves
 });
 
-fn authority(dice: &mut Dice, side: Side) -> Authority {
+fn random_authority(random: &mut RandomBytes, side: Side) -> Authority {
     let cas = &CAS[&side];
     Authority {
         preconditions: ObjectVersion::default(),
-        current: (!dice.rarely()).then(|| cas[0].clone()),
-        next: dice.maybe(|_| cas[1].clone()),
-        old: dice
+        current: (!random.rarely()).then(|| cas[0].clone()),
+        next: random.maybe(|_| cas[1].clone()),
+        old: random
             .maybe(|_| cas[2].certificate.clone())
             .into_iter()
             .collect(),
-        since: dice.maybe(|dice| *NOW - SignedDuration::from_hours(i64::from(dice.roll(4)) * 80)),
-        handled_request: dice.maybe(|_| "1".to_owned()),
+        since: random
+            .maybe(|random| *NOW - SignedDuration::from_hours(i64::from(random.below(4)) * 80)),
+        handled_request: random.maybe(|_| "1".to_owned()),
     }
 }
 
-fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
-    let authority = |dice: &mut Dice, side| Some(authority(dice, side)).filter(|_| !dice.rarely());
+fn random_pki(random: &mut RandomBytes, observed: &Observed) -> Pki {
+    let authority = |random: &mut RandomBytes, side| {
+        Some(random_authority(random, side)).filter(|_| !random.rarely())
+    };
     let mut pki = Pki {
-        client: authority(dice, Side::Client),
-        peer: authority(dice, Side::Peer),
-        rotation_request: dice.maybe(|dice| dice.roll(2).to_string()),
+        client: authority(random, Side::Client),
+        peer: authority(random, Side::Peer),
+        rotation_request: random.maybe(|random| random.below(2).to_string()),
         ..Pki::default()
     };
-    let file = |dice: &mut Dice, authority: &Option<Authority>| {
-        if dice.rarely() {
+
+    let bundle_file = |random: &mut RandomBytes, authority: &Option<Authority>| {
+        if random.rarely() {
             String::new()
         } else {
             authority
@@ -93,21 +97,23 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
                 .unwrap_or_default()
         }
     };
-    pki.ca_bundles = (!dice.rarely()).then(|| CaBundles {
-        client: file(dice, &pki.client),
-        peer: file(dice, &pki.peer),
+    pki.ca_bundles = (!random.rarely()).then(|| CaBundles {
+        client: bundle_file(random, &pki.client),
+        peer: bundle_file(random, &pki.peer),
         ..CaBundles::default()
     });
+
     // Mostly use one CA for all members: few random states would reach the later stages otherwise.
-    let (ca, whole) = (dice.pick(&[0, 0, 0, 2]), !dice.rarely());
-    for number in 0..NUMBERS {
-        if dice.roll(8) == 7 || !seen.members.contains_key(&number) && !dice.rarely() {
+    let ca = random.pick(&[0, 0, 0, 2]);
+    let has_one_ca = !random.rarely();
+    for number in 0..MEMBER_COUNT {
+        if random.one_in(8) || !observed.members.contains_key(&number) && !random.rarely() {
             continue;
         }
         let mut leaf = |side| {
-            let ca = if whole { ca } else { dice.pick(&[0, 2]) };
-            let old = dice.rarely();
-            Some(LEAVES[&(side, number, ca, old)].clone()).filter(|_| !dice.rarely())
+            let ca = if has_one_ca { ca } else { random.pick(&[0, 2]) };
+            let is_due = random.rarely();
+            Some(LEAVES[&(side, number, ca, is_due)].clone()).filter(|_| !random.rarely())
         };
         let leaves = MemberCertificates {
             client: leaf(Side::Client),
@@ -116,46 +122,52 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
         };
         pki.members.insert(number, leaves);
     }
-    pki.client_secret = dice.maybe(|dice| ClientSecret {
-        certificate: dice.maybe(|_| LEAVES[&(Side::Client, 0, ca, false)].clone()),
-        trusted: file(dice, &pki.client),
-        since: dice.maybe(|dice| *NOW - SignedDuration::from_mins(dice.pick(&[0, 4, 8, 12_000]))),
+
+    pki.client_secret = random.maybe(|random| ClientSecret {
+        certificate: random.maybe(|_| LEAVES[&(Side::Client, 0, ca, false)].clone()),
+        trusted: bundle_file(random, &pki.client),
+        since: random
+            .maybe(|random| *NOW - SignedDuration::from_mins(random.pick(&[0, 4, 8, 12_000]))),
         ..ClientSecret::default()
     });
-    if dice.rarely() {
-        let name = CAS[&dice.pick(&Side::ALL)][usize::from(dice.roll(3))]
+
+    if random.rarely() {
+        let name = CAS[&random.pick(&Side::ALL)][usize::from(random.below(3))]
             .certificate
             .name
             .clone();
-        if dice.yes() {
+        if random.coin_flip() {
             pki.leaked.insert(name)
         } else {
             pki.clients_trust.insert(name)
         };
     }
-    let settled = dice.yes();
-    for number in seen.members.keys() {
+
+    let have_all_reloaded = random.coin_flip();
+    for number in observed.members.keys() {
         let expected = pki.expected_certificates(*number);
-        let other = PresentedCertificates {
+        let outdated = PresentedCertificates {
             client: Port {
                 certificate: "a".into(),
                 bundle: "b".into(),
             },
             peer: Port::default(),
         };
-        let shown = if settled || dice.yes() {
+        let presented = if have_all_reloaded || random.coin_flip() {
             expected.clone()
         } else {
-            dice.maybe(|_| other)
+            random.maybe(|_| outdated)
         };
-        let word = |dice: &mut Dice| {
-            let word = expected.as_ref().map(PresentedCertificates::to_string);
-            word.filter(|_| settled || dice.yes())
+        let fingerprint = |random: &mut RandomBytes| {
+            expected
+                .as_ref()
+                .map(PresentedCertificates::to_string)
+                .filter(|_| have_all_reloaded || random.coin_flip())
         };
         let pod = Pod {
-            announced: word(dice),
-            confirmed: word(dice),
-            presented: shown,
+            announced: fingerprint(random),
+            confirmed: fingerprint(random),
+            presented,
         };
         pki.pods.insert(*number, pod);
     }
@@ -163,7 +175,7 @@ fn pki(dice: &mut Dice, seen: &Observed) -> Pki {
 }
 
 /// A PKI state in which no certificate needs an action.
-pub fn in_order(seen: &Observed) -> Pki {
+pub fn settled_pki(observed: &Observed) -> Pki {
     let authority = |side| {
         Some(Authority {
             preconditions: ObjectVersion::default(),
@@ -184,6 +196,7 @@ pub fn in_order(seen: &Observed) -> Pki {
         };
         (*number, leaves)
     };
+
     let mut pki = Pki {
         client: authority(Side::Client),
         peer: authority(Side::Peer),
@@ -192,7 +205,7 @@ pub fn in_order(seen: &Observed) -> Pki {
             peer: bundle(Side::Peer),
             ..CaBundles::default()
         }),
-        members: seen.members.keys().map(leaves).collect(),
+        members: observed.members.keys().map(leaves).collect(),
         client_secret: Some(ClientSecret {
             certificate: leaf(Side::Client, 0),
             trusted: bundle(Side::Client),
@@ -200,214 +213,238 @@ pub fn in_order(seen: &Observed) -> Pki {
         }),
         ..Pki::default()
     };
-    for number in seen.members.keys() {
-        let shown = pki.expected_certificates(*number);
-        let word = shown.as_ref().map(PresentedCertificates::to_string);
-        let pod = Pod {
-            announced: word.clone(),
-            confirmed: word,
-            presented: shown,
-        };
-        pki.pods.insert(*number, pod);
-    }
+
+    mark_certificates_loaded(&mut pki, observed.members.keys());
     pki
 }
 
-pub fn picture(choices: Vec<u8>, more: Vec<u8>) -> Observed {
-    let mut seen = crate::planner::picture(choices);
-    seen.names.secure = true;
-    crate::planner::note_covers(&mut seen);
-    seen.pki = pki(&mut Dice(more.into_iter()), &seen);
-    seen
+/// Lets the pods of these members present the certificates that they should have.
+fn mark_certificates_loaded<'a>(pki: &mut Pki, members: impl Iterator<Item = &'a i64>) {
+    for number in members {
+        let presented = pki.expected_certificates(*number);
+        let fingerprint = presented.as_ref().map(PresentedCertificates::to_string);
+        let pod = Pod {
+            announced: fingerprint.clone(),
+            confirmed: fingerprint,
+            presented,
+        };
+        pki.pods.insert(*number, pod);
+    }
 }
 
-fn check(seen: &Observed, step: &Certify) {
-    let (pki, facts) = (&seen.pki, Facts::of(seen));
-    assert!(!seen.deleting && (seen.foreign.is_empty() || runs(seen)));
-    let renews = matches!(
+pub fn arbitrary_tls_state(bytes: Vec<u8>, pki_bytes: Vec<u8>) -> Observed {
+    let mut observed = arbitrary_state(bytes);
+    observed.names.secure = true;
+    record_tls_mode(&mut observed);
+    observed.pki = random_pki(&mut RandomBytes::new(pki_bytes), &observed);
+    observed
+}
+
+fn check_certificate_step(observed: &Observed, step: &CertificateStep) {
+    let pki = &observed.pki;
+    let facts = Facts::of(observed);
+    assert!(!observed.deleting && (observed.foreign.is_empty() || has_bootstrapped(observed)));
+    let is_renewal = matches!(
         step,
-        Certify::WriteCaBundles { .. }
-            | Certify::IssueMemberCertificates { .. }
-            | Certify::AnnounceCertificates { .. }
-            | Certify::RecordLoadedCertificates { .. }
-            | Certify::WriteClientSecret { .. }
+        CertificateStep::WriteCaBundles { .. }
+            | CertificateStep::IssueMemberCertificates { .. }
+            | CertificateStep::AnnounceCertificates { .. }
+            | CertificateStep::RecordLoadedCertificates { .. }
+            | CertificateStep::WriteClientSecret { .. }
     );
     assert!(
-        !is_suspended(seen) || renews,
+        !is_suspended(observed) || is_renewal,
         "{step:?} while reconciliation is suspended"
     );
+
     let issuers = |side: Side| {
-        let leaves = pki
-            .members
+        pki.members
             .values()
-            .filter_map(move |leaves| leaves.for_side(side));
-        leaves
+            .filter_map(move |leaves| leaves.for_side(side))
             .map(|leaf| leaf.issuer.clone())
             .collect::<BTreeSet<String>>()
     };
     match step {
-        Certify::CreateCa { side, first, .. } => {
+        CertificateStep::CreateCa { side, first, .. } => {
             let authority = pki.authority(*side);
-            let lost = |own: &Authority| own.current.is_none() && own.next.is_none();
-            assert!(authority.is_none_or(lost), "an existing CA is recreated");
-            assert!(!first || pki.members.is_empty(), "a silent new CA");
+            let is_lost =
+                |authority: &Authority| authority.current.is_none() && authority.next.is_none();
+            assert!(authority.is_none_or(is_lost), "an existing CA is recreated");
+            assert!(
+                !first || pki.members.is_empty(),
+                "a first CA although members have certificates"
+            );
         }
-        Certify::CreateNextCa { side, .. } => {
+        CertificateStep::CreateNextCa { side, .. } => {
             let authority = pki.authority(*side).unwrap();
-            let leaked = |issuer: &Issuer| pki.leaked.contains(&issuer.certificate.name);
-            if authority.next.as_ref().is_some_and(leaked) {
+            let is_leaked = |issuer: &Issuer| pki.leaked.contains(&issuer.certificate.name);
+            if authority.next.as_ref().is_some_and(is_leaked) {
                 return;
             }
             let current = authority.current.as_ref().unwrap();
             assert!(authority.next.is_none());
-            let asked = pki.rotation_request != authority.handled_request || leaked(current);
-            let late = current.certificate.urgent_renewal() <= seen.now;
+            let is_requested =
+                pki.rotation_request != authority.handled_request || is_leaked(current);
+            let is_urgent = current.certificate.urgent_renewal() <= observed.now;
             assert!(
-                asked || late || seen.maintenance.is_allowed(),
-                "it could wait"
+                is_requested || is_urgent || observed.maintenance.is_allowed(),
+                "the rotation could wait for a maintenance window"
             );
         }
-        Certify::SwitchToNextCa { side, .. } => {
-            let authority = pki.authority(*side).unwrap();
-            assert!(authority.next.is_some());
-            let trust = pki.ca_bundles.as_ref().unwrap();
-            assert_eq!(trust.for_side(*side), authority.bundle());
-            let believes = |number: i64| {
-                let shown = pki.pods.get(&number).and_then(|pod| pod.presented.as_ref());
-                shown.is_some_and(|shown| shown.for_side(*side).bundle == trust.sha256(*side))
-            };
-            let mut listed = seen.member_list.iter().flatten();
-            assert!(
-                authority.current.is_none()
-                    || listed.all(|member| believes(facts.member_number(member).unwrap())),
-                "a member does not trust it yet"
-            );
-            let leaves = pki.members.values();
-            let mut shown = leaves.filter_map(|leaves| leaves.client.as_ref());
-            let expired = shown.any(|own| own.until <= seen.now);
-            let clients = pki.client_secret.as_ref().filter(|_| *side == Side::Client);
-            assert!(
-                expired
-                    || clients.is_none_or(
-                        |clients| clients.has_been_loaded(&authority.bundle(), seen.now)
-                    ),
-                "clients do not know it yet"
-            );
-            let next = &authority.next.as_ref().unwrap().certificate.name;
-            let hurried = !pki.leaked.is_empty() || pki.clients_trust.contains(next);
-            let lost = authority.current.is_none();
-            let since = clients.and_then(|clients| clients.since);
-            let grace = SignedDuration::from_hours(168);
-            let waited = since.is_none_or(|since| seen.now.duration_since(since) >= grace);
-            assert!(
-                expired || hurried || lost || waited,
-                "clients may have read ca.crt before it was in there"
-            );
-        }
-        Certify::RemoveOldCas { side, .. } => {
+        CertificateStep::SwitchToNextCa { side, .. } => check_ca_switch(observed, &facts, *side),
+        CertificateStep::RemoveOldCas { side, .. } => {
             let current = pki.authority(*side).unwrap().current.as_ref().unwrap();
-            let own = BTreeSet::from([current.certificate.name.clone()]);
-            assert!(issuers(*side).is_subset(&own), "some of it is in use");
+            let only_current = BTreeSet::from([current.certificate.name.clone()]);
+            assert!(
+                issuers(*side).is_subset(&only_current),
+                "an old CA is still in use"
+            );
         }
-        Certify::IssueMemberCertificates { member, .. } => {
-            let signs = |side: &Side| pki.can_certify(*side, *member);
-            let kept = |side: &Side| pki.members[member].for_side(*side).is_some();
-            assert!(Side::ALL.iter().any(signs), "for nothing");
-            assert!(Side::ALL.iter().all(|side| signs(side) || kept(side)));
+        CertificateStep::IssueMemberCertificates { member, .. } => {
+            let can_sign = |side: &Side| pki.can_certify(*side, *member);
+            let has_certificate = |side: &Side| pki.members[member].for_side(*side).is_some();
+            assert!(
+                Side::ALL.iter().any(can_sign),
+                "no CA can issue a certificate"
+            );
+            assert!(
+                Side::ALL
+                    .iter()
+                    .all(|side| can_sign(side) || has_certificate(side))
+            );
         }
-        Certify::DeleteSecret { name, .. } if *name == names().operator_secret() => {
+        CertificateStep::DeleteSecret { name, .. }
+            if *name == cluster_names().operator_secret() =>
+        {
             assert!(!pki.external.contains_key(&Side::Client));
         }
-        Certify::DeleteSecret { name, .. } => {
-            let number = names().number_of_certificates(name).unwrap();
+        CertificateStep::DeleteSecret { name, .. } => {
+            let number = cluster_names().number_of_certificates(name).unwrap();
             assert!(!facts.has_objects(number) && facts.list_entry(number).is_none());
         }
         _ => {}
     }
 }
 
+/// Checks that members and clients trust the next CA before it signs.
+fn check_ca_switch(observed: &Observed, facts: &Facts<'_>, side: Side) {
+    let pki = &observed.pki;
+    let authority = pki.authority(side).unwrap();
+    assert!(authority.next.is_some());
+    let bundles = pki.ca_bundles.as_ref().unwrap();
+    assert_eq!(bundles.for_side(side), authority.bundle());
+
+    let trusts_next_ca = |number: i64| {
+        let presented = pki.pods.get(&number).and_then(|pod| pod.presented.as_ref());
+        presented.is_some_and(|presented| presented.for_side(side).bundle == bundles.sha256(side))
+    };
+    let mut listed = observed.member_list.iter().flatten();
+    assert!(
+        authority.current.is_none()
+            || listed.all(|member| trusts_next_ca(facts.member_number(member).unwrap())),
+        "a member does not trust it yet"
+    );
+
+    let leaves = pki.members.values();
+    let has_expired = leaves
+        .filter_map(|leaves| leaves.client.as_ref())
+        .any(|certificate| certificate.until <= observed.now);
+    let client_secret = pki.client_secret.as_ref().filter(|_| side == Side::Client);
+    assert!(
+        has_expired
+            || client_secret
+                .is_none_or(|client_secret| client_secret
+                    .has_been_loaded(&authority.bundle(), observed.now)),
+        "clients do not know it yet"
+    );
+
+    let next = &authority.next.as_ref().unwrap().certificate.name;
+    let is_grace_waived = !pki.leaked.is_empty() || pki.clients_trust.contains(next);
+    let is_lost = authority.current.is_none();
+    let since = client_secret.and_then(|client_secret| client_secret.since);
+    let grace = SignedDuration::from_hours(168);
+    let has_grace_passed = since.is_none_or(|since| observed.now.duration_since(since) >= grace);
+    assert!(
+        has_expired || is_grace_waived || is_lost || has_grace_passed,
+        "clients may have read ca.crt before it had the next CA"
+    );
+}
+
 /// Certificates are rejected before their start time.
 #[test]
-fn certificates_from_a_clock_that_was_ahead_are_reissued() {
-    let mut seen = healthy_cluster(3);
-    seen.names.secure = true;
-    crate::planner::note_covers(&mut seen);
-    seen.pki = in_order(&seen);
-    let is_certified = |seen: &Observed| {
-        let (_, step) = settled(seen.clone());
+fn future_dated_certificates_are_reissued() {
+    let mut observed = healthy_cluster(3);
+    observed.names.secure = true;
+    record_tls_mode(&mut observed);
+    observed.pki = settled_pki(&observed);
+    let keeps_certificates = |observed: &Observed| {
+        let (_, step) = plan_until_stable(observed.clone());
         !matches!(
             step,
-            Step::Certificates(Certify::IssueMemberCertificates { .. })
+            Step::Certificates(CertificateStep::IssueMemberCertificates { .. })
         )
     };
-    assert!(is_certified(&seen));
-    seen.now = *NOW - SignedDuration::from_hours(48);
-    assert!(!is_certified(&seen));
+    assert!(keeps_certificates(&observed));
+    observed.now = *NOW - SignedDuration::from_hours(48);
+    assert!(!keeps_certificates(&observed));
 }
 
 /// This happens after the loss of its key, or after switching back from external certificates. The old CA can issue
 /// nothing, and clients may trust no other.
 #[test]
-fn members_keep_certificates_of_a_ca_that_signs_no_longer_while_clients_may_need_them() {
-    let certified = |days: i64, edit: fn(&mut Pki)| {
-        let mut seen = healthy_cluster(3);
-        seen.names.secure = true;
-        crate::planner::note_covers(&mut seen);
-        seen.pki = in_order(&seen);
-        let pki = &mut seen.pki;
-        let own = pki.client.as_mut().unwrap();
-        own.old = vec![CAS[&Side::Client][0].certificate.clone()];
-        own.current = Some(CAS[&Side::Client][1].clone());
-        let bundle = own.bundle();
+fn certificates_of_old_ca_stay_during_grace() {
+    let reissues_after = |days: i64, edit: fn(&mut Pki)| {
+        let mut observed = healthy_cluster(3);
+        observed.names.secure = true;
+        record_tls_mode(&mut observed);
+        observed.pki = settled_pki(&observed);
+
+        let pki = &mut observed.pki;
+        let authority = pki.client.as_mut().unwrap();
+        authority.old = vec![CAS[&Side::Client][0].certificate.clone()];
+        authority.current = Some(CAS[&Side::Client][1].clone());
+        let bundle = authority.bundle();
         pki.ca_bundles.as_mut().unwrap().client.clone_from(&bundle);
-        let clients = pki.client_secret.as_mut().unwrap();
-        clients.trusted = bundle;
-        clients.since = Some(*NOW - SignedDuration::from_hours(24 * days));
+        let client_secret = pki.client_secret.as_mut().unwrap();
+        client_secret.trusted = bundle;
+        client_secret.since = Some(*NOW - SignedDuration::from_hours(24 * days));
         let renewed = LEAVES[&(Side::Client, 0, 1, false)].clone();
-        clients.certificate = Some(renewed);
-        for number in seen.members.keys() {
-            let shown = pki.expected_certificates(*number);
-            let word = shown.as_ref().map(PresentedCertificates::to_string);
-            let (announced, noted) = (word.clone(), word);
-            pki.pods.insert(
-                *number,
-                Pod {
-                    announced,
-                    confirmed: noted,
-                    presented: shown,
-                },
-            );
-        }
+        client_secret.certificate = Some(renewed);
+        mark_certificates_loaded(pki, observed.members.keys());
+
         edit(pki);
-        let (_, step) = settled(seen);
+        let (_, step) = plan_until_stable(observed);
         matches!(
             step,
-            Step::Certificates(Certify::IssueMemberCertificates { .. })
+            Step::Certificates(CertificateStep::IssueMemberCertificates { .. })
         )
     };
-    assert!(!certified(6, |_| {}));
-    assert!(certified(7, |_| {}));
-    assert!(certified(1, |pki| {
-        let own = pki.client.as_ref().unwrap();
-        pki.leaked.insert(own.old[0].name.clone());
+
+    assert!(!reissues_after(6, |_| {}));
+    assert!(reissues_after(7, |_| {}));
+    assert!(reissues_after(1, |pki| {
+        let authority = pki.client.as_ref().unwrap();
+        pki.leaked.insert(authority.old[0].name.clone());
     }));
 }
 
 #[test]
-fn pictures_lead_to_every_step_of_certificates() {
+fn generated_states_reach_every_certificate_step() {
     use rand::{RngCore, SeedableRng};
-    let mut chance = rand::rngs::StdRng::seed_from_u64(1);
-    let mut found = BTreeSet::new();
+    let mut rng = rand::rngs::StdRng::seed_from_u64(1);
+    let mut reached = BTreeSet::new();
     for _ in 0..40_000 {
-        let (mut choices, mut more) = (vec![0; 320], vec![0; 120]);
-        chance.fill_bytes(&mut choices);
-        chance.fill_bytes(&mut more);
-        let (_, step) = settled(picture(choices, more));
+        let mut bytes = vec![0; 320];
+        let mut pki_bytes = vec![0; 120];
+        rng.fill_bytes(&mut bytes);
+        rng.fill_bytes(&mut pki_bytes);
+        let (_, step) = plan_until_stable(arbitrary_tls_state(bytes, pki_bytes));
         if let Step::Certificates(step) = step {
-            found.insert(step.name());
+            reached.insert(step.name());
         }
     }
-    let all = [
+
+    let expected = [
         "CertifyMember",
         "DiscardSecret",
         "EquipClients",
@@ -419,7 +456,7 @@ fn pictures_lead_to_every_step_of_certificates() {
         "SwitchAuthority",
         "TellCertificates",
     ];
-    assert_eq!(found, all.into());
+    assert_eq!(reached, expected.into());
 }
 
 proptest! {
@@ -430,13 +467,13 @@ proptest! {
     })]
 
     #[test]
-    fn whatever_is_seen_of_certificates_the_promises_hold(
-        choices in prop::collection::vec(any::<u8>(), 0..320),
-        more in prop::collection::vec(any::<u8>(), 0..120),
+    fn certificate_steps_keep_invariants_in_any_state(
+        bytes in prop::collection::vec(any::<u8>(), 0..320),
+        pki_bytes in prop::collection::vec(any::<u8>(), 0..120),
     ) {
-        let (seen, step) = settled(picture(choices, more));
+        let (observed, step) = plan_until_stable(arbitrary_tls_state(bytes, pki_bytes));
         if let Step::Certificates(step) = step {
-            check(&seen, &step);
+            check_certificate_step(&observed, &step);
         }
     }
 }

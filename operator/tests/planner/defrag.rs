@@ -21,36 +21,47 @@ use planner::{
     plan::{Facts, Step, report::are_all_ready},
 };
 
-use crate::planner::picture::{Dice, healthy_cluster, names as own};
+use crate::planner::{
+    generate::{
+        GIB, OWN_CLUSTER_ID, OWN_CLUSTER_ID_HEX, RandomBytes, cluster_names, healthy_cluster,
+    },
+    plan_until_stable,
+};
 
 /// A healthy voter.
-fn healthy_voter(dice: &mut Dice, seen: &Observed, number: i64, leader: u64) -> ObservedMember {
-    let target = ObjectVersion {
+fn healthy_voter(
+    random: &mut RandomBytes,
+    observed: &Observed,
+    number: i64,
+    leader: u64,
+) -> ObservedMember {
+    let version = ObjectVersion {
         uid: "u".into(),
         resource_version: "7".into(),
     };
-    let free = u64::from(dice.roll(4)) << 28;
-    let last = SignedDuration::from_secs(i64::from(dice.roll(3)) * 45);
+    let free_bytes = u64::from(random.below(4)) << 28;
+    let since_last_run = SignedDuration::from_secs(i64::from(random.below(3)) * 45);
+
     ObservedMember {
         set: Some(ObservedStatefulSet {
-            preconditions: target.clone(),
-            template: seen.template.clone(),
+            preconditions: version.clone(),
+            template: observed.template.clone(),
             serving: true,
             ..ObservedStatefulSet::default()
         }),
         volume: Some(Volume {
-            preconditions: target.clone(),
-            cluster_id: Some("a".into()),
-            requested_bytes: 8 << 30,
-            defragmented: dice.maybe(|_| seen.now - last),
+            preconditions: version.clone(),
+            cluster_id: Some(OWN_CLUSTER_ID_HEX.into()),
+            requested_bytes: 8 * GIB,
+            defragmented: random.maybe(|_| observed.now - since_last_run),
             ..Volume::default()
         }),
         record: Some(ObservedRecord {
-            preconditions: target.clone(),
+            preconditions: version.clone(),
             record: Some(Record {
                 record_id: "r".into(),
                 cluster_uid: "own".into(),
-                member: own().member(number),
+                member: cluster_names().member(number),
                 action: Action::Run,
                 member_pod_uid: None,
                 initial_cluster: String::new(),
@@ -59,9 +70,9 @@ fn healthy_voter(dice: &mut Dice, seen: &Observed, number: i64, leader: u64) -> 
             volume_uid: None,
         }),
         pod: Some(ObservedPod {
-            preconditions: target,
+            preconditions: version,
             ip: Some("10.0.0.1".into()),
-            template: seen.template.clone(),
+            template: observed.template.clone(),
             running: true,
             ready: true,
             record: Some("r".into()),
@@ -69,11 +80,11 @@ fn healthy_voter(dice: &mut Dice, seen: &Observed, number: i64, leader: u64) -> 
             ..ObservedPod::default()
         }),
         response: Some(Ok(StatusReport {
-            cluster_id: 0xa,
+            cluster_id: OWN_CLUSTER_ID,
             leader,
-            db_size: (1 << 30) + free,
-            db_in_use: 1 << 30,
-            db_quota: 2 << 30,
+            db_size: GIB + free_bytes,
+            db_in_use: GIB,
+            db_quota: 2 * GIB,
             ..StatusReport::default()
         })),
         pod_missing_since: None,
@@ -81,36 +92,40 @@ fn healthy_voter(dice: &mut Dice, seen: &Observed, number: i64, leader: u64) -> 
 }
 
 /// Changes a state into a healthy cluster in which a run is due, in progress, or neither.
-pub fn make_scenario(dice: &mut Dice, seen: &mut Observed) {
-    let count = dice.pick(&[1, 3]);
-    let leader = u64::from(dice.roll(3)) % u64::try_from(count).unwrap() + 1;
-    seen.spec.replicas = i32::try_from(count).unwrap();
-    seen.spec.version = None;
-    seen.members = (0..count)
-        .map(|number| (number, healthy_voter(dice, seen, number, leader)))
+pub fn make_scenario(random: &mut RandomBytes, observed: &mut Observed) {
+    let count = random.pick(&[1, 3]);
+    let leader = u64::from(random.below(3)) % u64::try_from(count).unwrap() + 1;
+    observed.spec.replicas = i32::try_from(count).unwrap();
+    observed.spec.version = None;
+    observed.members = (0..count)
+        .map(|number| (number, healthy_voter(random, observed, number, leader)))
         .collect();
-    let line = |number: i64| Member {
+
+    let list_entry = |number: i64| Member {
         id: u64::try_from(number).unwrap() + 1,
-        name: own().member(number),
-        peer_urls: vec![own().peer_url(number)],
+        name: cluster_names().member(number),
+        peer_urls: vec![cluster_names().peer_url(number)],
         learner: false,
     };
-    seen.member_list = Some((0..count).map(line).collect());
-    (seen.retired, seen.foreign) = (BTreeMap::new(), Vec::new());
-    seen.alarms.clear();
-    seen.replace.clear();
-    seen.fenced.clear();
-    (seen.peer_service, seen.client_service) = (Some(true), Some(true));
-    seen.spec.network_policy.enabled = seen.network_policy.is_some();
-    seen.status.cluster_id = Some("a".into());
-    let at = |minutes: i64| Time(seen.now + SignedDuration::from_mins(minutes));
-    let run = dice.maybe(|dice| DefragRun {
-        cause: dice.pick(&[
+    observed.member_list = Some((0..count).map(list_entry).collect());
+
+    (observed.retired, observed.foreign) = (BTreeMap::new(), Vec::new());
+    observed.alarms.clear();
+    observed.replace.clear();
+    observed.fenced.clear();
+    (observed.peer_service, observed.client_service) = (Some(true), Some(true));
+    observed.spec.network_policy.enabled = observed.network_policy.is_some();
+    observed.status.cluster_id = Some(OWN_CLUSTER_ID_HEX.into());
+
+    // A run may be in progress.
+    let from_now = |minutes: i64| Time(observed.now + SignedDuration::from_mins(minutes));
+    let run = random.maybe(|random| DefragRun {
+        cause: random.pick(&[
             DefragCause::Schedule,
             DefragCause::Rule,
             DefragCause::Annotation,
         ]),
-        started_at: at(dice.pick(&[-1, -300])),
+        started_at: from_now(random.pick(&[-1, -300])),
         ended_at: None,
         size_before: None,
         size_after: None,
@@ -120,28 +135,34 @@ pub fn make_scenario(dice: &mut Dice, seen: &mut Observed) {
         run,
         ..DefragStatus::default()
     };
-    let schedule = dice.pick(&[None, Some("0 3 * * *"), Some("0 3 31 2 *")]);
-    if schedule.is_some() && dice.yes() {
+
+    // The spec may have a schedule, which may be impossible, and a rule.
+    let schedule = random.pick(&[None, Some("0 3 * * *"), Some("0 3 31 2 *")]);
+    if schedule.is_some() && random.coin_flip() {
         defrag.schedule = schedule.map(|cron| format!("{cron} UTC"));
-        defrag.next_run_time = Some(at(dice.pick(&[-1, -90, 90])));
+        defrag.next_run_time = Some(from_now(random.pick(&[-1, -90, 90])));
     }
-    seen.spec.defrag = dice.maybe(|dice| Defrag {
+    observed.spec.defrag = random.maybe(|random| Defrag {
         schedule: schedule.map(str::to_owned),
         time_zone: None,
-        rule: dice.maybe(|dice| DefragRule {
-            quota_usage_above: dice.maybe(|_| 60),
-            free_space_above: dice.maybe(|_| Quantity("300Mi".into())),
+        rule: random.maybe(|random| DefragRule {
+            quota_usage_above: random.maybe(|_| 60),
+            free_space_above: random.maybe(|_| Quantity("300Mi".into())),
             ..DefragRule::default()
         }),
     });
-    if dice.yes() {
-        let value = dice.pick(&["one", "two"]).to_owned();
-        seen.annotations.insert(names::DEFRAGMENT.to_owned(), value);
-        defrag.request = dice.maybe(|_| "one".to_owned());
+
+    if random.coin_flip() {
+        let value = random.pick(&["one", "two"]).to_owned();
+        observed
+            .annotations
+            .insert(names::DEFRAGMENT.to_owned(), value);
+        defrag.request = random.maybe(|_| "one".to_owned());
     }
-    seen.status.defrag = Some(defrag);
-    match &mut seen.status.operation {
-        Some(operation) if dice.yes() => {
+
+    observed.status.defrag = Some(defrag);
+    match &mut observed.status.operation {
+        Some(operation) if random.coin_flip() => {
             operation.r#type = OperationType::Defragment;
             operation.partner = None;
         }
@@ -151,46 +172,56 @@ pub fn make_scenario(dice: &mut Dice, seen: &mut Observed) {
 
 /// A clock that was ahead calculated the next run time.
 #[test]
-fn a_run_that_is_later_than_the_schedule_says_comes_at_its_time() {
-    let mut seen = healthy_cluster(3);
-    seen.spec.defrag = Some(Defrag {
+fn next_run_beyond_schedule_is_corrected() {
+    let mut observed = healthy_cluster(3);
+    observed.spec.defrag = Some(Defrag {
         schedule: Some("0 3 * * *".into()),
         time_zone: None,
         rule: None,
     });
-    let late = seen.now + SignedDuration::from_hours(90 * 24);
-    seen.status.defrag = Some(DefragStatus {
+    let far_future = observed.now + SignedDuration::from_hours(90 * 24);
+    observed.status.defrag = Some(DefragStatus {
         schedule: Some("0 3 * * * UTC".into()),
-        next_run_time: Some(Time(late)),
+        next_run_time: Some(Time(far_future)),
         ..DefragStatus::default()
     });
-    let (seen, _) = crate::planner::settled(seen);
-    let defrag = seen.status.defrag.unwrap();
+    let (observed, _) = plan_until_stable(observed);
+    let defrag = observed.status.defrag.unwrap();
     let next = defrag.next_run_time.unwrap().0;
-    assert!(next.duration_since(seen.now) <= SignedDuration::from_hours(24));
+    assert!(next.duration_since(observed.now) <= SignedDuration::from_hours(24));
     assert!(defrag.history.is_empty());
 }
 
 /// Whether a member is being defragmented.
-pub fn is_under_way(seen: &Observed) -> bool {
-    let operation = seen.status.operation.as_ref();
+pub fn is_under_way(observed: &Observed) -> bool {
+    let operation = observed.status.operation.as_ref();
     operation.is_some_and(|operation| operation.r#type == OperationType::Defragment)
 }
 
 /// Checks that members are defragmented one at a time, only while all are healthy, and never as the leader of other
 /// voters.
-pub fn check(seen: &Observed, facts: &Facts<'_>, step: &Step) {
-    assert!(is_under_way(seen) && are_all_ready(facts), "{step:?}");
-    let operation = seen.status.operation.as_ref().unwrap();
-    let run = seen.status.defrag.as_ref().unwrap().run.as_ref().unwrap();
+pub fn check(observed: &Observed, facts: &Facts<'_>, step: &Step) {
+    assert!(is_under_way(observed) && are_all_ready(facts), "{step:?}");
+    let operation = observed.status.operation.as_ref().unwrap();
+    let run = observed
+        .status
+        .defrag
+        .as_ref()
+        .unwrap()
+        .run
+        .as_ref()
+        .unwrap();
     let limit = SignedDuration::from_hours(3);
-    assert!(run.started_at.0 + limit > seen.now, "it goes on for ever");
+    assert!(
+        run.started_at.0 + limit > observed.now,
+        "the run exceeds its time limit"
+    );
     match step {
         Step::Defragment { member, .. } => {
             assert_eq!(*member, operation.member);
             assert!(
                 !facts.is_leader(*member) || facts.voters.len() == 1,
-                "it leads"
+                "the member is the leader"
             );
         }
         Step::MoveLeader { member, to, .. } => {
@@ -198,13 +229,16 @@ pub fn check(seen: &Observed, facts: &Facts<'_>, step: &Step) {
             let transferee = facts.voters.iter().find(|voter| voter.id == *to).unwrap();
             assert!(facts.is_leader(*member) && facts.member_number(transferee) != Some(*member));
             // The leader is defragmented last.
-            let others = seen.members.iter().filter(|(number, _)| *number != member);
-            let waits = |other: &ObservedMember| {
-                let last = other.volume.as_ref().unwrap().defragmented;
-                last.is_none_or(|last| last < run.started_at.0)
+            let others = observed
+                .members
+                .iter()
+                .filter(|(number, _)| *number != member);
+            let is_pending = |other: &ObservedMember| {
+                let defragmented_at = other.volume.as_ref().unwrap().defragmented;
+                defragmented_at.is_none_or(|defragmented_at| defragmented_at < run.started_at.0)
             };
-            let all = run.cause != DefragCause::Rule;
-            assert!(!all || !others.into_iter().any(|(_, other)| waits(other)));
+            let covers_all_members = run.cause != DefragCause::Rule;
+            assert!(!covers_all_members || !others.into_iter().any(|(_, other)| is_pending(other)));
         }
         other => panic!("{other:?}"),
     }

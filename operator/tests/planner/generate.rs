@@ -1,6 +1,6 @@
-//! Generates observed states of a cluster.
+//! Generates arbitrary observed states of a cluster from random bytes, so that proptest can shrink them.
 
-use std::collections::BTreeMap;
+use std::{borrow::Cow, collections::BTreeMap};
 
 use contract::{Action, Record, Termination};
 use crds::{
@@ -29,46 +29,69 @@ use planner::{
 
 use crate::planner::{defrag, recover};
 
-/// A source of choices, one byte each. When the bytes run out, it always picks the first option.
-pub struct Dice(pub std::vec::IntoIter<u8>);
+pub const GIB: u64 = 1 << 30;
+/// The ID of the cluster, as members report it and as the status has it.
+pub const OWN_CLUSTER_ID: u64 = 0xa;
+pub const OWN_CLUSTER_ID_HEX: &str = "a";
+pub const FOREIGN_CLUSTER_ID: u64 = 0xb;
 
-impl Dice {
-    pub fn roll(&mut self, sides: u8) -> u8 {
-        self.0.next().unwrap_or_default() % sides
+/// A source of choices, one byte each. When the bytes run out, it always picks the first option.
+pub struct RandomBytes(std::vec::IntoIter<u8>);
+
+impl RandomBytes {
+    pub fn new(bytes: Vec<u8>) -> Self {
+        Self(bytes.into_iter())
     }
 
-    pub fn yes(&mut self) -> bool {
-        self.roll(2) == 1
+    /// A number in `0..end`.
+    pub fn below(&mut self, end: u8) -> u8 {
+        self.0.next().unwrap_or_default() % end
+    }
+
+    /// True one time in `count`.
+    pub fn one_in(&mut self, count: u8) -> bool {
+        self.below(count) == count - 1
+    }
+
+    pub fn coin_flip(&mut self) -> bool {
+        self.one_in(2)
     }
 
     pub fn maybe<T>(&mut self, make: impl FnOnce(&mut Self) -> T) -> Option<T> {
-        if self.yes() { Some(make(self)) } else { None }
+        if self.coin_flip() {
+            Some(make(self))
+        } else {
+            None
+        }
     }
 
-    /// One time in sixteen.
     pub fn rarely(&mut self) -> bool {
-        self.roll(16) == 15
+        self.one_in(16)
     }
 
-    pub fn pick<T: Clone>(&mut self, from: &[T]) -> T {
-        let index = self.roll(u8::try_from(from.len()).unwrap());
-        from[usize::from(index)].clone()
+    pub fn pick<T: Clone>(&mut self, options: &[T]) -> T {
+        let index = self.below(u8::try_from(options.len()).unwrap());
+        options[usize::from(index)].clone()
     }
 }
 
 /// The cluster's ID, rarely another.
-pub fn id(dice: &mut Dice) -> u64 {
-    if dice.rarely() { 0xb } else { 0xa }
+fn random_cluster_id(random: &mut RandomBytes) -> u64 {
+    if random.rarely() {
+        FOREIGN_CLUSTER_ID
+    } else {
+        OWN_CLUSTER_ID
+    }
 }
 
-pub fn target(dice: &mut Dice, what: &str) -> ObjectVersion {
+fn random_object_version(random: &mut RandomBytes, kind: &str) -> ObjectVersion {
     ObjectVersion {
-        uid: format!("{what}-{}", dice.roll(2)),
+        uid: format!("{kind}-{}", random.below(2)),
         resource_version: "7".into(),
     }
 }
 
-pub fn names() -> Names {
+pub fn cluster_names() -> Names {
     Names {
         namespace: "prod".into(),
         cluster: "db".into(),
@@ -79,18 +102,24 @@ pub fn names() -> Names {
     }
 }
 
-/// The settings that an object was created from. `older` has the current spec, but a different operator created it.
-pub fn made(spec: &str) -> TemplateId {
+/// The template hash of an object that is up to date.
+pub const CURRENT_SPEC: &str = "same";
+/// That of an object with the current spec, which another version of the operator created.
+pub const OLDER_OPERATOR: &str = "older";
+pub const OLDER_SPEC: &str = "other";
+
+/// The settings that an object was created from.
+pub fn template_of(hash: &str) -> TemplateId {
     TemplateId {
-        spec_hash: spec.replace("older", "same"),
-        full_hash: spec.into(),
+        spec_hash: hash.replace(OLDER_OPERATOR, CURRENT_SPEC),
+        full_hash: hash.into(),
         version: "0.1.0".into(),
         restart: None,
         tls_mode: None,
     }
 }
 
-pub fn record(dice: &mut Dice, number: i64) -> Record {
+pub fn random_record(random: &mut RandomBytes, number: i64) -> Record {
     let actions = [
         Action::Hold,
         Action::New,
@@ -99,321 +128,313 @@ pub fn record(dice: &mut Dice, number: i64) -> Record {
         Action::Restore,
     ];
     Record {
-        record_id: format!("r-{}", dice.roll(2)),
+        record_id: format!("r-{}", random.below(2)),
         cluster_uid: "own".into(),
-        member: names().member(number),
-        action: dice.pick(&actions),
-        member_pod_uid: dice.maybe(|dice| format!("pod-{}", dice.roll(2))),
+        member: cluster_names().member(number),
+        action: random.pick(&actions),
+        member_pod_uid: random.maybe(|random| format!("pod-{}", random.below(2))),
         initial_cluster: String::new(),
         token: String::new(),
     }
 }
 
-pub fn answer(dice: &mut Dice) -> Result<StatusReport, String> {
-    if dice.rarely() {
+fn random_response(random: &mut RandomBytes) -> Result<StatusReport, String> {
+    if random.rarely() {
         return Err("cannot connect".into());
     }
     Ok(StatusReport {
-        cluster_id: id(dice),
-        member_id: u64::from(dice.roll(4)),
-        leader: u64::from(dice.roll(8)),
+        cluster_id: random_cluster_id(random),
+        member_id: u64::from(random.below(4)),
+        leader: u64::from(random.below(8)),
         version: "3.7.3".into(),
-        db_size: dice.pick(&[1 << 20, 2 << 30]),
-        db_in_use: dice.pick(&[1 << 20, 2 << 30]),
-        db_quota: 2 << 30,
+        db_size: random.pick(&[1 << 20, 2 * GIB]),
+        db_in_use: random.pick(&[1 << 20, 2 * GIB]),
+        db_quota: 2 * GIB,
         revision: 100,
-        learner: dice.yes(),
-        raft_index: u64::from(dice.roll(4)) * 100,
+        learner: random.coin_flip(),
+        raft_index: u64::from(random.below(4)) * 100,
         raft_term: 1,
-        errors: Some(dice.pick(&["alarm:NOSPACE", "no leader"]).to_owned())
-            .filter(|_| dice.rarely())
+        errors: Some(random.pick(&["alarm:NOSPACE", "no leader"]).to_owned())
+            .filter(|_| random.rarely())
             .into_iter()
             .collect(),
         ..StatusReport::default()
     })
 }
 
+/// How far the creation of a member has come.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+enum Stage {
+    HasRecord,
+    HasVolume,
+    HasPod,
+    Starting,
+    Running,
+}
+
 /// A member at some stage of its creation, or in an arbitrary state.
-pub fn member(dice: &mut Dice, number: i64) -> ObservedMember {
-    let mut seen = anything(dice, number);
-    let stage = dice.roll(7);
-    if stage == 6 {
-        return seen;
+fn random_member(random: &mut RandomBytes, number: i64) -> ObservedMember {
+    let mut member = arbitrary_member(random, number);
+    let stage = match random.below(7) {
+        0 => Stage::HasRecord,
+        1 => Stage::HasVolume,
+        2 => Stage::HasPod,
+        3 => Stage::Starting,
+        4 | 5 => Stage::Running,
+        _ => return member,
+    };
+
+    let mut record = random_record(random, number);
+    record.member_pod_uid = None;
+    record.action = match stage {
+        Stage::HasRecord | Stage::HasVolume | Stage::HasPod => Action::Hold,
+        Stage::Starting => random.pick(&[Action::New, Action::Join]),
+        Stage::Running => Action::Run,
+    };
+    if stage == Stage::Starting {
+        record.member_pod_uid = Some(format!("pod-{}", random.below(2)));
     }
-    let mut said = record(dice, number);
-    let pod = seen.pod.get_or_insert_default();
+
+    let pod = member.pod.get_or_insert_default();
     pod.preconditions.uid = "pod-0".into();
     pod.ip = Some("10.0.0.1".into());
     pod.refused = None;
     pod.deleting = false;
-    said.member_pod_uid = None;
-    said.action = match stage {
-        0..=2 => Action::Hold,
-        3 => dice.pick(&[Action::New, Action::Join]),
-        _ => Action::Run,
-    };
-    if stage == 3 {
-        said.member_pod_uid = Some(format!("pod-{}", dice.roll(2)));
+    if stage >= Stage::Starting && !random.rarely() {
+        pod.record = Some(record.record_id.clone());
     }
-    if stage >= 3 && !dice.rarely() {
-        pod.record = Some(said.record_id.clone());
-    }
-    let volume = seen.volume.get_or_insert_default();
+
+    let volume = member.volume.get_or_insert_default();
     volume.preconditions.uid = "volume-0".into();
     volume.deleting = false;
-    if stage <= 3 && !dice.rarely() {
+    if stage <= Stage::Starting && !random.rarely() {
         volume.cluster_id = None;
     }
-    let set = seen.set.get_or_insert_default();
+
+    let set = member.set.get_or_insert_default();
     set.deleting = false;
-    set.template = made("same");
+    set.template = template_of(CURRENT_SPEC);
     set.stopped = false;
-    if stage >= 4 && !dice.rarely() {
+    if stage == Stage::Running && !random.rarely() {
         set.serving = true;
         pod.serving = true;
-        volume.cluster_id = Some("a".into());
+        volume.cluster_id = Some(OWN_CLUSTER_ID_HEX.into());
     }
+
+    // Remove the objects that do not exist yet.
     match stage {
-        0 => (seen.volume, seen.set, seen.pod) = (None, None, None),
-        1 => (seen.set, seen.pod) = (None, None),
+        Stage::HasRecord => (member.volume, member.set, member.pod) = (None, None, None),
+        Stage::HasVolume => (member.set, member.pod) = (None, None),
         _ => {}
     }
-    if stage >= 4 {
-        seen.response = Some(answer(dice));
-    } else if !dice.rarely() {
-        seen.response = None;
+    if stage == Stage::Running {
+        member.response = Some(random_response(random));
+    } else if !random.rarely() {
+        member.response = None;
     }
-    seen.record = Some(ObservedRecord {
-        preconditions: target(dice, "record"),
-        record: Some(said),
-        volume_uid: dice.maybe(|_| "volume-0".to_owned()),
+    member.record = Some(ObservedRecord {
+        preconditions: random_object_version(random, "record"),
+        record: Some(record),
+        volume_uid: random.maybe(|_| "volume-0".to_owned()),
     });
-    seen
+    member
 }
 
-fn anything(dice: &mut Dice, number: i64) -> ObservedMember {
+/// A member whose objects are unrelated to each other.
+fn arbitrary_member(random: &mut RandomBytes, number: i64) -> ObservedMember {
     ObservedMember {
-        set: dice.maybe(|dice| ObservedStatefulSet {
-            preconditions: target(dice, "set"),
-            template: made(dice.pick(&["same", "older", "other"])),
-            quota: dice.rarely().then_some(4 << 30),
-            serving: dice.yes(),
-            stopped: dice.rarely(),
+        set: random.maybe(|random| ObservedStatefulSet {
+            preconditions: random_object_version(random, "set"),
+            template: template_of(random.pick(&[CURRENT_SPEC, OLDER_OPERATOR, OLDER_SPEC])),
+            quota: random.rarely().then_some(4 * GIB),
+            serving: random.coin_flip(),
+            stopped: random.rarely(),
             idle: false,
-            deleting: dice.roll(8) == 7,
+            deleting: random.one_in(8),
         }),
-        volume: dice.maybe(|dice| Volume {
-            preconditions: target(dice, "volume"),
-            cluster_id: dice.maybe(|dice| format!("{:x}", id(dice))),
-            owned: dice.rarely(),
-            requested_bytes: dice.pick(&[8 << 30, 4 << 30]),
-            size: dice.pick(&[None, Some(8 << 30), Some(16 << 30)]),
-            capacity: dice.maybe(|_| 4 << 30),
-            expanded_at: dice.maybe(|dice| ago(dice.roll(20).into())),
+        volume: random.maybe(|random| Volume {
+            preconditions: random_object_version(random, "volume"),
+            cluster_id: random.maybe(|random| format!("{:x}", random_cluster_id(random))),
+            owned: random.rarely(),
+            requested_bytes: random.pick(&[8 * GIB, 4 * GIB]),
+            size: random.pick(&[None, Some(8 * GIB), Some(16 * GIB)]),
+            capacity: random.maybe(|_| 4 * GIB),
+            expanded_at: random.maybe(|random| minutes_ago(random.below(20).into())),
             resizing: None,
-            class: dice.maybe(|_| "standard".to_owned()),
+            class: random.maybe(|_| "standard".to_owned()),
             spec_class: None,
-            pending: dice.rarely(),
+            pending: random.rarely(),
             tls_mode: None,
-            deleting: dice.roll(8) == 7,
-            lost: dice.rarely(),
+            deleting: random.one_in(8),
+            lost: random.rarely(),
             retired_by: None,
             retired_at: None,
             defragmented: None,
             wal: None,
         }),
-        record: dice.maybe(|dice| ObservedRecord {
-            preconditions: target(dice, "record"),
-            record: Some(record(dice, number)).filter(|_| dice.roll(8) != 7),
-            volume_uid: dice.maybe(|dice| format!("volume-{}", dice.roll(2))),
+        record: random.maybe(|random| ObservedRecord {
+            preconditions: random_object_version(random, "record"),
+            record: Some(random_record(random, number)).filter(|_| !random.one_in(8)),
+            volume_uid: random.maybe(|random| format!("volume-{}", random.below(2))),
         }),
-        pod: dice.maybe(|dice| ObservedPod {
-            preconditions: target(dice, "pod"),
-            node: dice.maybe(|dice| format!("node-{}", dice.roll(2))),
+        pod: random.maybe(|random| ObservedPod {
+            preconditions: random_object_version(random, "pod"),
+            node: random.maybe(|random| format!("node-{}", random.below(2))),
             ip: Some("10.0.0.1".into()),
-            created: dice.maybe(|dice| ago(dice.roll(20).into())),
-            running: dice.yes(),
-            ready: dice.yes(),
-            since: dice.maybe(|dice| ago(dice.roll(10).into())),
+            created: random.maybe(|random| minutes_ago(random.below(20).into())),
+            running: random.coin_flip(),
+            ready: random.coin_flip(),
+            since: random.maybe(|random| minutes_ago(random.below(10).into())),
             was_ready_before_node_loss: false,
-            template: made(dice.pick(&["same", "older", "other"])),
-            template_updated_at: dice.maybe(|dice| ago(dice.roll(10).into())),
-            deleting: dice.roll(8) == 7,
+            template: template_of(random.pick(&[CURRENT_SPEC, OLDER_OPERATOR, OLDER_SPEC])),
+            template_updated_at: random.maybe(|random| minutes_ago(random.below(10).into())),
+            deleting: random.one_in(8),
             deletion_deadline: None,
-            record: dice.maybe(|dice| format!("r-{}", dice.roll(2))),
-            serving: dice.yes(),
+            record: random.maybe(|random| format!("r-{}", random.below(2))),
+            serving: random.coin_flip(),
             refused: Some(Termination {
-                reason: dice.pick(&["DataLost", DISK_FAILED]).to_owned(),
+                reason: random.pick(&["DataLost", DISK_FAILED]).to_owned(),
                 message: "gone".into(),
                 exit_code: 64,
             })
-            .filter(|_| dice.roll(8) == 7),
-            problem: dice.maybe(|_| "not scheduled".to_owned()),
+            .filter(|_| random.one_in(8)),
+            problem: random.maybe(|_| "not scheduled".to_owned()),
             last_termination: None,
             sandbox_not_ready_since: None,
         }),
-        response: dice.maybe(answer),
+        response: random.maybe(random_response),
         pod_missing_since: None,
     }
 }
 
-pub fn ago(minutes: i64) -> Timestamp {
+pub fn minutes_ago(minutes: i64) -> Timestamp {
     let now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
     now - SignedDuration::from_mins(minutes)
 }
 
-pub fn retired(dice: &mut Dice) -> Volume {
-    let now = ago(0);
+pub fn in_minutes(minutes: i64) -> Timestamp {
+    minutes_ago(-minutes)
+}
+
+fn random_retired_volume(random: &mut RandomBytes) -> Volume {
+    let now = minutes_ago(0);
     Volume {
-        preconditions: target(dice, "volume"),
-        cluster_id: dice.maybe(|dice| format!("{:x}", id(dice))),
-        deleting: dice.rarely(),
+        preconditions: random_object_version(random, "volume"),
+        cluster_id: random.maybe(|random| format!("{:x}", random_cluster_id(random))),
+        deleting: random.rarely(),
         retired_by: Some(
-            dice.pick(&["Shrink", "Replace", "Abandon", "Unheard"])
+            random
+                .pick(&["Shrink", "Replace", "Abandon", "Unheard"])
                 .to_owned(),
         ),
-        retired_at: dice.maybe(|dice| now - SignedDuration::from_hours(dice.roll(48).into())),
+        retired_at: random
+            .maybe(|random| now - SignedDuration::from_hours(random.below(48).into())),
         ..Volume::default()
     }
 }
 
-pub fn node(dice: &mut Dice) -> ObservedNode {
-    let gone = dice.rarely();
+fn random_node(random: &mut RandomBytes) -> ObservedNode {
+    let gone = random.rarely();
     ObservedNode {
         gone,
-        ready: !gone && dice.roll(4) != 3,
-        since: dice.maybe(|dice| ago(dice.roll(20).into())),
-        cordoned: dice.yes(),
-        zone: dice.maybe(|dice| format!("zone-{}", dice.roll(2))),
+        ready: !gone && !random.one_in(4),
+        since: random.maybe(|random| minutes_ago(random.below(20).into())),
+        cordoned: random.coin_flip(),
+        zone: random.maybe(|random| format!("zone-{}", random.below(2))),
     }
 }
 
-pub fn refused(dice: &mut Dice) -> DeferredStep {
+fn random_deferred_step(random: &mut RandomBytes) -> DeferredStep {
     DeferredStep {
         attempts: 1,
-        until: dice.pick(&[ago(1), ago(-1)]),
+        until: random.pick(&[minutes_ago(1), in_minutes(1)]),
         message: "no".into(),
-        refused: dice.pick(&[None, Some("RequestRefused")]),
+        refused: random.pick(&[None, Some("RequestRefused")]),
     }
 }
 
-pub fn alarm(dice: &mut Dice) -> Alarm {
+fn random_alarm(random: &mut RandomBytes) -> Alarm {
     Alarm {
-        kind: dice.pick(&[AlarmKind::NoSpace, AlarmKind::Corrupt]),
-        member: u64::from(dice.roll(6)),
+        kind: random.pick(&[AlarmKind::NoSpace, AlarmKind::Corrupt]),
+        member: u64::from(random.below(6)),
     }
 }
 
-fn hash(dice: &mut Dice) -> Hash {
+fn random_hash(random: &mut RandomBytes) -> Hash {
     Hash {
         revision: 100,
         compacted: 0,
-        hash: u32::from(dice.rarely()),
+        hash: u32::from(random.rarely()),
     }
 }
 
 /// The status of a member, which may have been down for a long time.
-pub fn member_status(dice: &mut Dice, number: i64, now: Timestamp) -> MemberStatus {
+fn random_member_status(random: &mut RandomBytes, number: i64, now: Timestamp) -> MemberStatus {
     MemberStatus {
-        name: names().member(number),
+        name: cluster_names().member(number),
         member_id: None,
-        pod_name: names().pod(number),
+        pod_name: cluster_names().pod(number),
         role: Role::Voter,
         phase: MemberPhase::Unhealthy,
         version: None,
         db_size: None,
-        node: dice.maybe(|dice| format!("node-{}", dice.roll(2))),
-        down_since: dice.maybe(|dice| Time(now - SignedDuration::from_mins(dice.roll(20).into()))),
+        node: random.maybe(|random| format!("node-{}", random.below(2))),
+        down_since: random
+            .maybe(|random| Time(now - SignedDuration::from_mins(random.below(20).into()))),
         message: None,
     }
 }
 
-pub fn picture(choices: Vec<u8>) -> Observed {
-    let mut dice = Dice(choices.into_iter());
-    let dice = &mut dice;
-    let mut members = BTreeMap::new();
-    let count = dice.roll(5);
-    for number in 0..4 {
-        if i64::from(count) > number && !dice.rarely() {
-            members.insert(number, member(dice, number));
-        }
+/// An observed state, which may be impossible. Most are biased towards a situation that one of the later rules handles.
+pub fn arbitrary_state(bytes: Vec<u8>) -> Observed {
+    let random = &mut RandomBytes::new(bytes);
+    let mut observed = unbiased_state(random);
+
+    if random.one_in(8) {
+        defrag::make_scenario(random, &mut observed);
     }
-    let list = dice.maybe(|dice| {
-        let mut list = Vec::new();
-        for number in 0..4 {
-            if dice.yes() {
-                list.push(Member {
-                    id: u64::try_from(number).unwrap() + 1,
-                    name: dice.pick(&[
-                        names().member(number),
-                        names().member(number),
-                        String::new(),
-                    ]),
-                    peer_urls: vec![names().peer_url(number)],
-                    learner: dice.roll(3) == 2,
-                });
+    bias_to_leaving_leader(random, &mut observed);
+    bias_to_healthy_scale_out(random, &mut observed);
+    match random.below(8) {
+        6 | 7 => {
+            make_healthy_with_update(random, &mut observed);
+            if random.rarely() {
+                let kind = AlarmKind::NoSpace;
+                let member = 1;
+                observed.alarms.push(Alarm { kind, member });
             }
         }
-        list
-    });
-    let now = ago(0);
-    let operation = dice.maybe(|dice| Operation {
-        id: "op".into(),
-        member_name: None,
-        r#type: dice.pick(&[
-            OperationType::Bootstrap,
-            OperationType::Grow,
-            OperationType::Shrink,
-            OperationType::Replace,
-            OperationType::Abandon,
-            OperationType::Roll,
-        ]),
-        member: i64::from(dice.roll(4)),
-        partner: dice.maybe(|dice| i64::from(dice.roll(6))),
-        learner_since: dice
-            .maybe(|dice| Time(now - SignedDuration::from_mins(dice.roll(30).into()))),
-        step: String::new(),
-        spec_hash: "spec".into(),
-        started_at: Time(now),
-        attempt: 1,
-        deadline: Time(now),
-    });
-    let mut seen = Observed {
+        5 => recover::make_scenario(random, &mut observed),
+        4 => make_healthy_with_join(random, &mut observed),
+        _ => {}
+    }
+
+    record_tls_mode(&mut observed);
+    // Mostly use the correct PodDisruptionBudget. Otherwise the planner would never reach a later rule.
+    if !random.rarely() {
+        correct_budget(&mut observed);
+    }
+    observed
+}
+
+/// A state whose fields are chosen independently of each other.
+fn unbiased_state(random: &mut RandomBytes) -> Observed {
+    let members = random_members(random);
+    let member_list = random.maybe(random_member_list);
+    let operation = random.maybe(random_operation);
+
+    Observed {
         backups: Default::default(),
-        names: names(),
-        spec: EtcdClusterSpec {
-            replicas: dice.pick(&[1, 3, 5]),
-            paused: dice.rarely(),
-            network_policy: NetworkAccess {
-                enabled: !dice.rarely(),
-                ..NetworkAccess::default()
-            },
-            hibernated: dice.rarely(),
-            version: dice.maybe(|dice| dice.pick(&["0.1.0", "0.2.0"]).to_owned()),
-            ..EtcdClusterSpec::default()
-        },
-        status: EtcdClusterStatus {
-            cluster_id: dice.maybe(|dice| format!("{:x}", id(dice))),
-            version: dice.maybe(|_| "0.1.0".to_owned()),
-            next_member: i64::from(dice.roll(4)),
-            replicas: i32::from(dice.roll(4)),
-            abandoned: dice.maybe(|dice| Abandoned {
-                count: dice.roll(40).into(),
-                last: Time(now - SignedDuration::from_mins(dice.roll(90).into())),
-            }),
-            operation,
-            members: (0..4)
-                .map(|number| member_status(dice, number, now))
-                .collect(),
-            ..EtcdClusterStatus::default()
-        },
+        names: cluster_names(),
+        spec: random_spec(random),
+        status: random_status(random, operation),
         generation: Some(3),
         resource_version: "9".into(),
-        deleting: dice.rarely(),
+        deleting: random.rarely(),
         annotations: BTreeMap::new(),
-        now,
+        now: minutes_ago(0),
         maintenance: Maintenance {
-            open: dice.pick(&[None, None, Some(false), Some(true)]),
+            open: random.pick(&[None, None, Some(false), Some(true)]),
             ..Maintenance::default()
         },
         settings: Settings {
@@ -424,325 +445,436 @@ pub fn picture(choices: Vec<u8>) -> Observed {
             namespace: "cairn-system".into(),
             watches_all_namespaces: true,
         },
-        template: made("same"),
-        fenced: if dice.rarely() {
-            [i64::from(dice.roll(4))].into()
+        template: template_of(CURRENT_SPEC),
+        fenced: if random.rarely() {
+            [i64::from(random.below(4))].into()
         } else {
             [].into()
         },
         spec_hash: "spec".into(),
         members,
-        foreign: if dice.rarely() {
-            vec![Foreign {
-                kind: "PersistentVolumeClaim",
-                name: "db-0".into(),
-                cluster_uid: "old".into(),
-                ..Foreign::default()
-            }]
-        } else {
-            Vec::new()
-        },
-        peer_service: if dice.rarely() {
-            dice.pick(&[Some(false), None])
-        } else {
-            Some(true)
-        },
-        client_service: if dice.rarely() {
-            dice.pick(&[Some(false), None])
-        } else {
-            Some(true)
-        },
-        budget: dice.maybe(|dice| Budget {
-            min_available: dice.pick(&[1, 2, 2, 3]),
-            is_up_to_date: !dice.rarely(),
-            preconditions: target(dice, "budget"),
+        foreign: random.rarely().then(foreign_pvc).into_iter().collect(),
+        peer_service: random_service(random),
+        client_service: random_service(random),
+        budget: random.maybe(|random| Budget {
+            min_available: random.pick(&[1, 2, 2, 3]),
+            is_up_to_date: !random.rarely(),
+            preconditions: random_object_version(random, "budget"),
         }),
-        network_policy: if dice.rarely() {
-            dice.maybe(|dice| Policy {
-                is_up_to_date: false,
-                preconditions: target(dice, "policy"),
-            })
-        } else {
-            Some(Policy {
-                is_up_to_date: true,
-                preconditions: ObjectVersion::default(),
-            })
-        },
-        member_list: list,
-        retired: if dice.rarely() {
-            BTreeMap::from([(7, retired(dice))])
+        network_policy: random_network_policy(random),
+        member_list,
+        retired: if random.rarely() {
+            BTreeMap::from([(7, random_retired_volume(random))])
         } else {
             BTreeMap::new()
         },
         nodes: BTreeMap::from([
-            ("node-0".to_owned(), node(dice)),
-            ("node-1".to_owned(), node(dice)),
+            ("node-0".to_owned(), random_node(random)),
+            ("node-1".to_owned(), random_node(random)),
         ]),
-        replace: dice
-            .maybe(|dice| i64::from(dice.roll(6)))
+        replace: random
+            .maybe(|random| i64::from(random.below(6)))
             .into_iter()
-            .filter(|_| dice.rarely())
+            .filter(|_| random.rarely())
             .collect(),
-        alarms: match dice.roll(8) {
-            7 => vec![alarm(dice)],
+        alarms: match random.below(8) {
+            7 => vec![random_alarm(random)],
             _ => Vec::new(),
         },
         hashes: (0..4)
-            .filter_map(|number| Some((number, dice.maybe(hash)?)))
+            .filter_map(|number| Some((number, random.maybe(random_hash)?)))
             .collect(),
-        is_hashing: dice.rarely(),
-        compacted: dice.maybe(Dice::yes),
-        expandable_classes: BTreeMap::from([("standard".to_owned(), dice.yes())]),
+        is_hashing: random.rarely(),
+        compacted: random.maybe(RandomBytes::coin_flip),
+        expandable_classes: BTreeMap::from([("standard".to_owned(), random.coin_flip())]),
         pki: Pki::default(),
-        failure: dice.maybe(|_| Failure {
+        failure: random.maybe(|_| Failure {
             step: "Hold".into(),
             reason: "RequestRefused".into(),
             message: "no".into(),
             attempts: 2,
         }),
-        deferred: if dice.rarely() {
-            BTreeMap::from([(
-                dice.pick(&[
-                    "GrowVolume",
-                    "ApplyClientService",
-                    "ReplaceSet",
-                    "CreateSet",
-                ])
-                .into(),
-                refused(dice),
-            )])
-        } else {
-            BTreeMap::new()
-        },
+        deferred: random_deferred_steps(random),
         last_seen: None,
         relabel: None,
         is_auth_enabled: Some(false),
-    };
-    if dice.roll(8) == 7 {
-        defrag::make_scenario(dice, &mut seen);
     }
-    // Often make the leaving member the leader, with its client traffic removed. Few random states would get this far
-    // otherwise.
-    let operation = seen.status.operation.as_ref();
+}
+
+fn random_members(random: &mut RandomBytes) -> BTreeMap<i64, ObservedMember> {
+    let mut members = BTreeMap::new();
+    let count = random.below(5);
+    for number in 0..4 {
+        if i64::from(count) > number && !random.rarely() {
+            members.insert(number, random_member(random, number));
+        }
+    }
+    members
+}
+
+/// etcd's member list. A member that has not started has no name.
+fn random_member_list(random: &mut RandomBytes) -> Vec<Member> {
+    let mut entries = Vec::new();
+    for number in 0..4 {
+        if random.coin_flip() {
+            entries.push(Member {
+                id: u64::try_from(number).unwrap() + 1,
+                name: random.pick(&[
+                    cluster_names().member(number),
+                    cluster_names().member(number),
+                    String::new(),
+                ]),
+                peer_urls: vec![cluster_names().peer_url(number)],
+                learner: random.one_in(3),
+            });
+        }
+    }
+    entries
+}
+
+fn random_operation(random: &mut RandomBytes) -> Operation {
+    let now = minutes_ago(0);
+    Operation {
+        id: "op".into(),
+        member_name: None,
+        r#type: random.pick(&[
+            OperationType::Bootstrap,
+            OperationType::Grow,
+            OperationType::Shrink,
+            OperationType::Replace,
+            OperationType::Abandon,
+            OperationType::Roll,
+        ]),
+        member: i64::from(random.below(4)),
+        partner: random.maybe(|random| i64::from(random.below(6))),
+        learner_since: random
+            .maybe(|random| Time(now - SignedDuration::from_mins(random.below(30).into()))),
+        step: String::new(),
+        spec_hash: "spec".into(),
+        started_at: Time(now),
+        attempt: 1,
+        deadline: Time(now),
+    }
+}
+
+fn random_spec(random: &mut RandomBytes) -> EtcdClusterSpec {
+    EtcdClusterSpec {
+        replicas: random.pick(&[1, 3, 5]),
+        paused: random.rarely(),
+        network_policy: NetworkAccess {
+            enabled: !random.rarely(),
+            ..NetworkAccess::default()
+        },
+        hibernated: random.rarely(),
+        version: random.maybe(|random| random.pick(&["0.1.0", "0.2.0"]).to_owned()),
+        ..EtcdClusterSpec::default()
+    }
+}
+
+fn random_status(random: &mut RandomBytes, operation: Option<Operation>) -> EtcdClusterStatus {
+    let now = minutes_ago(0);
+    EtcdClusterStatus {
+        cluster_id: random.maybe(|random| format!("{:x}", random_cluster_id(random))),
+        version: random.maybe(|_| "0.1.0".to_owned()),
+        next_member: i64::from(random.below(4)),
+        replicas: i32::from(random.below(4)),
+        abandoned: random.maybe(|random| Abandoned {
+            count: random.below(40).into(),
+            last: Time(now - SignedDuration::from_mins(random.below(90).into())),
+        }),
+        operation,
+        members: (0..4)
+            .map(|number| random_member_status(random, number, now))
+            .collect(),
+        ..EtcdClusterStatus::default()
+    }
+}
+
+fn foreign_pvc() -> Foreign {
+    Foreign {
+        kind: "PersistentVolumeClaim",
+        name: "db-0".into(),
+        cluster_uid: "old".into(),
+        ..Foreign::default()
+    }
+}
+
+/// Whether a Service is up to date, or `None` if it is missing.
+fn random_service(random: &mut RandomBytes) -> Option<bool> {
+    if random.rarely() {
+        random.pick(&[Some(false), None])
+    } else {
+        Some(true)
+    }
+}
+
+fn random_network_policy(random: &mut RandomBytes) -> Option<Policy> {
+    if random.rarely() {
+        random.maybe(|random| Policy {
+            is_up_to_date: false,
+            preconditions: random_object_version(random, "policy"),
+        })
+    } else {
+        Some(Policy {
+            is_up_to_date: true,
+            preconditions: ObjectVersion::default(),
+        })
+    }
+}
+
+fn random_deferred_steps(random: &mut RandomBytes) -> BTreeMap<Cow<'static, str>, DeferredStep> {
+    if !random.rarely() {
+        return BTreeMap::new();
+    }
+    let step = random.pick(&[
+        "GrowVolume",
+        "ApplyClientService",
+        "ReplaceSet",
+        "CreateSet",
+    ]);
+    BTreeMap::from([(step.into(), random_deferred_step(random))])
+}
+
+/// Often makes the leaving member the leader, with its client traffic removed. Few random states would get this far
+/// otherwise.
+fn bias_to_leaving_leader(random: &mut RandomBytes, observed: &mut Observed) {
+    let operation = observed.status.operation.as_ref();
     let leaving = operation.filter(|operation| operation.r#type.removes_member());
     if let Some(number) = leaving.map(|operation| operation.member)
-        && dice.yes()
+        && random.coin_flip()
     {
-        if let Some(member) = seen.members.get_mut(&number) {
+        if let Some(member) = observed.members.get_mut(&number) {
             member.set.iter_mut().for_each(|set| set.serving = false);
             member.pod.iter_mut().for_each(|pod| pod.serving = false);
         }
-        for member in seen.members.values_mut() {
-            if let Some(Ok(answer)) = &mut member.response {
-                answer.leader = u64::try_from(number).unwrap() + 1;
+        for member in observed.members.values_mut() {
+            if let Some(Ok(report)) = &mut member.response {
+                report.leader = u64::try_from(number).unwrap() + 1;
             }
         }
     }
-    // Often make all members healthy while some join.
-    let operation = seen.status.operation.as_mut();
-    let joining = operation.filter(|operation| operation.r#type == OperationType::Grow);
-    if let Some(operation) = joining
-        && dice.yes()
-    {
-        operation.learner_since = None;
-        let known = |number: &i64| seen.members.contains_key(number);
-        operation.partner = operation
-            .partner
-            .filter(|partner| *partner != operation.member && known(partner));
-        let up = |member: &mut ObservedMember| {
-            let pod = member.pod.as_mut()?;
-            pod.running = true;
-            (pod.refused, pod.problem, pod.template) = (None, None, made("same"));
-            let answer = StatusReport {
-                cluster_id: 0xa,
-                leader: 1,
-                raft_index: 100,
-                db_quota: 2 << 30,
-                ..StatusReport::default()
-            };
-            member.response = Some(Ok(answer));
-            Some(())
-        };
-        let numbers: Vec<i64> = operation.members().collect();
-        seen.members.values_mut().map(up).for_each(drop);
-        seen.spec.replicas = 5;
-        seen.alarms.clear();
-        seen.replace.clear();
-        seen.fenced.clear();
-        seen.nodes.clear();
-        // Sometimes the joining members have caught up and wait for their promotion.
-        if dice.yes() {
-            for line in seen.member_list.iter_mut().flatten() {
-                let number = i64::try_from(line.id).unwrap() - 1;
-                line.name = names().member(number);
-                line.learner = numbers.contains(&number);
-            }
-            for number in numbers {
-                if let Some(member) = seen.members.get_mut(&number) {
-                    let written = member.record.get_or_insert_default();
-                    let said = written.record.get_or_insert_with(|| record(dice, number));
-                    said.action = Action::Run;
-                }
-            }
-            // No member needs any other step.
-            for member in seen.members.values_mut() {
-                let said = member.bootstrap_record().map(|said| said.record_id.clone());
-                if let Some(pod) = &mut member.pod {
-                    (pod.record, pod.serving, pod.deleting) = (said, true, false);
-                }
-                if let Some(set) = &mut member.set {
-                    (set.serving, set.stopped, set.deleting) = (true, false, false);
-                    set.template = made("same");
-                }
-                if let Some(volume) = &mut member.volume {
-                    (volume.cluster_id, volume.deleting) = (Some("a".into()), false);
-                    (volume.owned, volume.requested_bytes) = (false, 8 << 30);
-                }
-            }
-            seen.status.cluster_id = Some("a".into());
-            seen.status.version = Some("0.1.0".into());
-            seen.spec.version = None;
-            (seen.peer_service, seen.client_service) = (Some(true), Some(true));
-            seen.network_policy = Some(Policy {
-                is_up_to_date: true,
-                preconditions: ObjectVersion::default(),
-            });
-            seen.spec.network_policy.enabled = true;
-        }
-        let members = &seen.members;
-        let is_up = |line: &Member| {
-            let number = i64::try_from(line.id).unwrap() - 1;
-            members
-                .get(&number)
-                .is_some_and(|member| member.response.is_some())
-        };
-        seen.member_list
-            .iter_mut()
-            .for_each(|list| list.retain(is_up));
+}
+
+/// Often makes all members healthy while some join.
+fn bias_to_healthy_scale_out(random: &mut RandomBytes, observed: &mut Observed) {
+    let Some(operation) = &mut observed.status.operation else {
+        return;
+    };
+    if operation.r#type != OperationType::Grow || !random.coin_flip() {
+        return;
     }
-    match dice.roll(8) {
-        6 | 7 => {
-            make_healthy_with_update(dice, &mut seen);
-            if dice.rarely() {
-                let (kind, member) = (AlarmKind::NoSpace, 1);
-                seen.alarms.push(Alarm { kind, member });
-            }
+
+    operation.learner_since = None;
+    let exists = |number: &i64| observed.members.contains_key(number);
+    operation.partner = operation
+        .partner
+        .filter(|partner| *partner != operation.member && exists(partner));
+    let joining: Vec<i64> = operation.members().collect();
+
+    for member in observed.members.values_mut() {
+        let Some(pod) = &mut member.pod else { continue };
+        pod.running = true;
+        (pod.refused, pod.problem, pod.template) = (None, None, template_of(CURRENT_SPEC));
+        let report = StatusReport {
+            cluster_id: OWN_CLUSTER_ID,
+            leader: 1,
+            raft_index: 100,
+            db_quota: 2 * GIB,
+            ..StatusReport::default()
+        };
+        member.response = Some(Ok(report));
+    }
+    observed.spec.replicas = 5;
+    observed.alarms.clear();
+    observed.replace.clear();
+    observed.fenced.clear();
+    observed.nodes.clear();
+
+    if random.coin_flip() {
+        make_learners_promotable(random, observed, joining);
+    }
+
+    // etcd lists only the members that respond.
+    let members = &observed.members;
+    let is_up = |entry: &Member| {
+        let number = i64::try_from(entry.id).unwrap() - 1;
+        members
+            .get(&number)
+            .is_some_and(|member| member.response.is_some())
+    };
+    observed
+        .member_list
+        .iter_mut()
+        .for_each(|list| list.retain(is_up));
+}
+
+/// Lets the joining members catch up, so that their promotion is the next step.
+fn make_learners_promotable(random: &mut RandomBytes, observed: &mut Observed, joining: Vec<i64>) {
+    for entry in observed.member_list.iter_mut().flatten() {
+        let number = i64::try_from(entry.id).unwrap() - 1;
+        entry.name = cluster_names().member(number);
+        entry.learner = joining.contains(&number);
+    }
+    for number in joining {
+        if let Some(member) = observed.members.get_mut(&number) {
+            let config_map = member.record.get_or_insert_default();
+            let record = config_map
+                .record
+                .get_or_insert_with(|| random_record(random, number));
+            record.action = Action::Run;
         }
-        5 => recover::make_scenario(dice, &mut seen),
-        4 => make_healthy_with_join(dice, &mut seen),
+    }
+
+    // No member needs any other step.
+    for member in observed.members.values_mut() {
+        let record_id = member
+            .bootstrap_record()
+            .map(|record| record.record_id.clone());
+        if let Some(pod) = &mut member.pod {
+            (pod.record, pod.serving, pod.deleting) = (record_id, true, false);
+        }
+        if let Some(set) = &mut member.set {
+            (set.serving, set.stopped, set.deleting) = (true, false, false);
+            set.template = template_of(CURRENT_SPEC);
+        }
+        if let Some(volume) = &mut member.volume {
+            (volume.cluster_id, volume.deleting) = (Some(OWN_CLUSTER_ID_HEX.into()), false);
+            (volume.owned, volume.requested_bytes) = (false, 8 * GIB);
+        }
+    }
+
+    observed.status.cluster_id = Some(OWN_CLUSTER_ID_HEX.into());
+    observed.status.version = Some("0.1.0".into());
+    observed.spec.version = None;
+    (observed.peer_service, observed.client_service) = (Some(true), Some(true));
+    observed.network_policy = Some(Policy {
+        is_up_to_date: true,
+        preconditions: ObjectVersion::default(),
+    });
+    observed.spec.network_policy.enabled = true;
+}
+
+/// Sets the PodDisruptionBudget that the planner would ask for.
+fn correct_budget(observed: &mut Observed) {
+    let budget_of = |min_available| Budget {
+        min_available,
+        is_up_to_date: true,
+        preconditions: ObjectVersion::default(),
+    };
+    let mut stable = observed.clone();
+    for _ in 0..6 {
+        stable.status = plan(&stable).status;
+    }
+    match plan(&stable).step {
+        Step::CreateBudget(min_available) | Step::ApplyBudget(min_available) => {
+            observed.budget = Some(budget_of(min_available))
+        }
+        Step::DeleteBudget(_) => observed.budget = None,
         _ => {}
     }
-    note_covers(&mut seen);
-    // Mostly use the correct PodDisruptionBudget. Otherwise the planner would never reach a later rule.
-    if !dice.rarely() {
-        let intact = |min_available| Budget {
-            min_available,
-            is_up_to_date: true,
-            preconditions: ObjectVersion::default(),
-        };
-        let mut look = seen.clone();
-        for _ in 0..6 {
-            look.status = plan(&look).status;
-        }
-        match plan(&look).step {
-            Step::CreateBudget(least) | Step::ApplyBudget(least) => {
-                seen.budget = Some(intact(least))
-            }
-            Step::DeleteBudget(_) => seen.budget = None,
-            _ => {}
-        }
-    }
-    seen
 }
 
 /// Sets the TLS mode on the PVCs. The planner updates it before anything else.
-pub fn note_covers(seen: &mut Observed) {
-    let cover = seen.names.tls_mode();
-    let volumes = seen.members.values_mut();
-    let volumes = volumes.filter_map(|member| member.volume.as_mut());
-    volumes.for_each(|volume| volume.tls_mode = Some(cover));
+pub fn record_tls_mode(observed: &mut Observed) {
+    let tls_mode = observed.names.tls_mode();
+    observed
+        .members
+        .values_mut()
+        .filter_map(|member| member.volume.as_mut())
+        .for_each(|volume| volume.tls_mode = Some(tls_mode));
 }
 
 /// Makes all members healthy. Some were created from an older spec.
-pub fn make_healthy_with_update(dice: &mut Dice, seen: &mut Observed) {
-    let operation = seen.status.operation.take();
-    seen.status.operation =
-        operation.filter(|operation| operation.r#type == OperationType::Roll && dice.yes());
-    seen.alarms.clear();
-    seen.replace.clear();
-    seen.status.cluster_id = Some("a".into());
-    seen.status.version = Some("0.1.0".into());
-    seen.spec.version = None;
-    seen.spec.update.paused = dice.rarely();
-    seen.spec.update.canary.soak_seconds = dice.pick(&[0, 0, 0, 120]);
-    seen.members.retain(|_, member| member.record.is_some());
-    let count = seen.members.len();
-    seen.spec.replicas = [1, 1, 3, 3, 5][count];
-    let leader = u64::from(dice.roll(4)) + 1;
+pub fn make_healthy_with_update(random: &mut RandomBytes, observed: &mut Observed) {
+    let operation = observed.status.operation.take();
+    observed.status.operation =
+        operation.filter(|operation| operation.r#type == OperationType::Roll && random.coin_flip());
+    observed.alarms.clear();
+    observed.replace.clear();
+    observed.status.cluster_id = Some(OWN_CLUSTER_ID_HEX.into());
+    observed.status.version = Some("0.1.0".into());
+    observed.spec.version = None;
+    observed.spec.update.paused = random.rarely();
+    observed.spec.update.canary.soak_seconds = random.pick(&[0, 0, 0, 120]);
+
+    observed.members.retain(|_, member| member.record.is_some());
+    let count = observed.members.len();
+    // The smallest odd number that is not below the count, and at least one.
+    observed.spec.replicas = [1, 1, 3, 3, 5][count];
+    let leader = u64::from(random.below(4)) + 1;
+
     let mut list = Vec::new();
-    for (number, member) in &mut seen.members {
-        let written = member.record.get_or_insert_default();
-        let said = written.record.get_or_insert_with(|| record(dice, *number));
-        said.action = Action::Run;
-        said.member_pod_uid = None;
+    for (number, member) in &mut observed.members {
+        let config_map = member.record.get_or_insert_default();
+        let record = config_map
+            .record
+            .get_or_insert_with(|| random_record(random, *number));
+        record.action = Action::Run;
+        record.member_pod_uid = None;
+
         let volume = member.volume.get_or_insert_default();
-        (volume.deleting, volume.cluster_id) = (false, Some("a".into()));
-        (volume.owned, volume.requested_bytes) = (false, 8 << 30);
+        (volume.deleting, volume.cluster_id) = (false, Some(OWN_CLUSTER_ID_HEX.into()));
+        (volume.owned, volume.requested_bytes) = (false, 8 * GIB);
         let set = member.set.get_or_insert_default();
         (set.deleting, set.serving, set.stopped) = (false, true, false);
-        set.template = made(dice.pick(&["same", "older", "other"]));
+        set.template = template_of(random.pick(&[CURRENT_SPEC, OLDER_OPERATOR, OLDER_SPEC]));
         let pod = member.pod.get_or_insert_default();
         pod.ip = Some("10.0.0.1".into());
-        pod.record = Some(said.record_id.clone());
+        pod.record = Some(record.record_id.clone());
         (pod.running, pod.ready, pod.serving, pod.deleting) = (true, true, true, false);
         (pod.refused, pod.problem) = (None, None);
-        pod.template = made(dice.pick(&["same", "older", "other"]));
+        pod.template = template_of(random.pick(&[CURRENT_SPEC, OLDER_OPERATOR, OLDER_SPEC]));
+
         let id = u64::try_from(*number).unwrap() + 1;
         member.response = Some(Ok(StatusReport {
-            cluster_id: 0xa,
+            cluster_id: OWN_CLUSTER_ID,
             member_id: id,
             leader,
             raft_index: 100,
-            db_quota: 2 << 30,
-            errors: if dice.rarely() {
+            db_quota: 2 * GIB,
+            errors: if random.rarely() {
                 vec!["memberID:1 alarm:NOSPACE ".into()]
             } else {
                 Vec::new()
             },
             ..StatusReport::default()
         }));
-        if dice.rarely() {
+
+        if random.rarely() {
             pod.ready = false;
             member.response = Some(Err("cannot connect".into()));
         }
         list.push(Member {
             id,
-            name: names().member(*number),
-            peer_urls: vec![names().peer_url(*number)],
+            name: cluster_names().member(*number),
+            peer_urls: vec![cluster_names().peer_url(*number)],
             learner: false,
         });
     }
-    seen.member_list = Some(list);
+    observed.member_list = Some(list);
 }
 
 /// Makes all members healthy, and lets the newest join: up to two more, or one replacement. They wait to be added, are
 /// learners, or were just promoted.
-fn make_healthy_with_join(dice: &mut Dice, seen: &mut Observed) {
-    make_healthy_with_update(dice, seen);
-    let numbers: Vec<i64> = seen.members.keys().copied().collect();
-    let count = usize::from(dice.roll(2)) + 1;
-    let Some(voters) = numbers.len().checked_sub(count).filter(|left| *left > 0) else {
+fn make_healthy_with_join(random: &mut RandomBytes, observed: &mut Observed) {
+    make_healthy_with_update(random, observed);
+    let numbers: Vec<i64> = observed.members.keys().copied().collect();
+    let count = usize::from(random.below(2)) + 1;
+    let Some(voters) = numbers.len().checked_sub(count).filter(|count| *count > 0) else {
         return;
     };
     let (voters, joining) = numbers.split_at(voters);
-    let replaced = voters.first().filter(|_| count == 1 && dice.yes());
-    let (first, second) = (joining[0], joining.get(1).copied());
-    let (r#type, member, partner, wanted) = match replaced {
+
+    let replaced = voters.first().filter(|_| count == 1 && random.coin_flip());
+    let first = joining[0];
+    let second = joining.get(1).copied();
+    let (r#type, member, partner, desired) = match replaced {
         Some(old) => (OperationType::Replace, *old, Some(first), voters.len()),
         None => (OperationType::Grow, first, second, numbers.len()),
     };
-    seen.spec.replicas = i32::try_from(wanted).unwrap() | 1;
-    seen.status.operation = Some(Operation {
+    // `spec.replicas` is odd.
+    observed.spec.replicas = i32::try_from(desired).unwrap() | 1;
+    observed.status.operation = Some(Operation {
         id: "join".into(),
         member_name: None,
         r#type,
@@ -750,58 +882,65 @@ fn make_healthy_with_join(dice: &mut Dice, seen: &mut Observed) {
         partner,
         step: String::new(),
         spec_hash: "spec".into(),
-        started_at: Time(seen.now),
+        started_at: Time(observed.now),
         attempt: 1,
-        deadline: Time(seen.now),
+        deadline: Time(observed.now),
         learner_since: None,
     });
-    let coming = dice.pick(&["learns", "learns", "waits", "votes"]);
-    for (number, member) in &mut seen.members {
-        let joins = joining.contains(number);
-        let learner = joins && coming != "votes";
-        let (set, pod) = (member.set.as_mut().unwrap(), member.pod.as_mut().unwrap());
-        (set.template, pod.template) = (made("same"), made("same"));
-        (set.serving, pod.serving) = (!learner, !joins);
-        if joins && coming == "waits" {
-            let said = member.record.as_mut().and_then(|own| own.record.as_mut());
-            said.unwrap().action = Action::Hold;
+
+    let progress = random.pick(&["learner", "learner", "not added", "promoted"]);
+    for (number, member) in &mut observed.members {
+        let is_joining = joining.contains(number);
+        let learner = is_joining && progress != "promoted";
+        let set = member.set.as_mut().unwrap();
+        let pod = member.pod.as_mut().unwrap();
+        (set.template, pod.template) = (template_of(CURRENT_SPEC), template_of(CURRENT_SPEC));
+        (set.serving, pod.serving) = (!learner, !is_joining);
+        if is_joining && progress == "not added" {
+            member
+                .record
+                .as_mut()
+                .and_then(|config_map| config_map.record.as_mut())
+                .unwrap()
+                .action = Action::Hold;
             member.volume.as_mut().unwrap().cluster_id = None;
             member.response = None;
         }
-        if let Some(Ok(answer)) = &mut member.response {
-            answer.leader = u64::try_from(voters[0]).unwrap() + 1;
-            answer.learner = learner;
-            if learner && dice.rarely() {
-                answer.raft_index = 10;
+        if let Some(Ok(report)) = &mut member.response {
+            report.leader = u64::try_from(voters[0]).unwrap() + 1;
+            report.learner = learner;
+            if learner && random.rarely() {
+                report.raft_index = 10;
             }
         }
     }
-    let joins = |line: &Member| joining.contains(&(i64::try_from(line.id).unwrap() - 1));
-    let list = seen.member_list.as_mut().unwrap();
-    list.retain(|line| coming != "waits" || !joins(line));
-    for line in list {
-        line.learner = coming == "learns" && joins(line);
+
+    let is_joining = |entry: &Member| joining.contains(&(i64::try_from(entry.id).unwrap() - 1));
+    let list = observed.member_list.as_mut().unwrap();
+    list.retain(|entry| progress != "not added" || !is_joining(entry));
+    for entry in list {
+        entry.learner = progress == "learner" && is_joining(entry);
     }
 }
 
 /// A cluster of `count` healthy members.
 pub fn healthy_cluster(count: i64) -> Observed {
-    let mut seen = picture(Vec::new());
-    let dice = &mut Dice(Vec::new().into_iter());
+    let mut observed = arbitrary_state(Vec::new());
+    let random = &mut RandomBytes::new(Vec::new());
     for number in 0..count {
         let record = Some(ObservedRecord::default());
         let member = ObservedMember {
             record,
             ..ObservedMember::default()
         };
-        seen.members.insert(number, member);
+        observed.members.insert(number, member);
     }
-    make_healthy_with_update(dice, &mut seen);
-    seen.budget = Some(Budget {
-        min_available: i32::try_from(quorum(seen.members.len())).unwrap(),
+    make_healthy_with_update(random, &mut observed);
+    observed.budget = Some(Budget {
+        min_available: i32::try_from(quorum(observed.members.len())).unwrap(),
         is_up_to_date: true,
         preconditions: ObjectVersion::default(),
     });
-    note_covers(&mut seen);
-    seen
+    record_tls_mode(&mut observed);
+    observed
 }

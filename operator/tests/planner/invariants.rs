@@ -13,63 +13,70 @@ use planner::{
     plan::{Facts, Step, quorum},
 };
 
-use crate::planner::{defrag, picture::picture, recover, settled};
+use crate::planner::{
+    defrag,
+    generate::{GIB, arbitrary_state},
+    plan_until_stable, recover,
+};
 
 /// The default database quota. Generated specs set none.
-const QUOTA: u64 = 2 << 30;
+const DEFAULT_QUOTA: u64 = 2 * GIB;
 
 /// Whether a member may have had a pod.
 fn may_have_run(member: &ObservedMember) -> bool {
-    let said = member.bootstrap_record();
-    let begun = said.is_some_and(|said| said.action != Action::Hold);
-    begun || member.set.is_some() || member.pod.is_some()
+    let record = member.bootstrap_record();
+    let has_begun = record.is_some_and(|record| record.action != Action::Hold);
+    has_begun || member.set.is_some() || member.pod.is_some()
 }
 
-pub fn runs(seen: &Observed) -> bool {
-    Facts::of(seen).cluster_id.is_some() && seen.members.values().any(may_have_run)
+pub fn has_bootstrapped(observed: &Observed) -> bool {
+    Facts::of(observed).cluster_id.is_some() && observed.members.values().any(may_have_run)
 }
 
 /// Whether reconciliation is suspended: by `spec.paused`, or because a foreign object has the first member's name. A
 /// running cluster may no longer need that name.
-pub fn is_suspended(seen: &Observed) -> bool {
-    let needed = seen.members.get(&0).is_some_and(may_have_run) || !runs(seen);
-    seen.spec.paused || (needed && !seen.foreign.is_empty())
+pub fn is_suspended(observed: &Observed) -> bool {
+    let is_needed =
+        observed.members.get(&0).is_some_and(may_have_run) || !has_bootstrapped(observed);
+    observed.spec.paused || (is_needed && !observed.foreign.is_empty())
 }
 
-pub fn check(choices: Vec<u8>) {
-    let (seen, step) = settled(picture(choices));
-    let facts = Facts::of(&seen);
-    let of = |number: &i64| seen.members.get(number);
-    let idle = seen.deleting || is_suspended(&seen);
-    let keeps = matches!(step, Step::OwnVolume { owned: false, .. });
+pub fn check_invariants(bytes: Vec<u8>) {
+    let (observed, step) = plan_until_stable(arbitrary_state(bytes));
+    let facts = Facts::of(&observed);
+    let member_at = |number: &i64| observed.members.get(number);
+    let is_idle = observed.deleting || is_suspended(&observed);
+    let releases_volume = matches!(step, Step::OwnVolume { owned: false, .. });
     assert!(
-        !idle || keeps || step == Step::Rest,
+        !is_idle || releases_volume || step == Step::Rest,
         "{step:?} while reconciliation is suspended"
     );
+
     match &step {
         Step::Hold(number) => {
-            let operation = seen.status.operation.as_ref().expect("an operation");
+            let operation = observed.status.operation.as_ref().expect("an operation");
             assert!(operation.members().any(|member| member == *number));
             assert!(
-                seen.status.next_member > *number,
+                observed.status.next_member > *number,
                 "the number is not used up"
             );
             assert!(
-                of(number).is_none_or(|member| member.set.is_none() && member.record.is_none())
+                member_at(number)
+                    .is_none_or(|member| member.set.is_none() && member.record.is_none())
             );
         }
         Step::CreateVolume(number) => {
-            let member = of(number).unwrap();
+            let member = member_at(number).unwrap();
             assert!(member.set.is_none() && member.volume.is_none());
-            let said = member.bootstrap_record().unwrap().action;
+            let action = member.bootstrap_record().unwrap().action;
             assert_eq!(
-                said,
+                action,
                 Action::Hold,
                 "an empty disk for a member that may have begun"
             );
         }
         Step::CreateSet(number) => {
-            let member = of(number).unwrap();
+            let member = member_at(number).unwrap();
             assert!(
                 member.set.is_none()
                     && member.volume.is_some()
@@ -81,17 +88,21 @@ pub fn check(choices: Vec<u8>) {
             record,
             volume_uid,
             ..
-        } => check_record(&seen, &facts, *member, record, volume_uid.as_deref()),
+        } => check_record(&observed, &facts, *member, record, volume_uid.as_deref()),
         Step::AddLearner(number) => {
-            check_joining(&seen, &facts, *number);
+            check_joining(&observed, &facts, *number);
             assert!(facts.learners.len() < 2 && facts.list_entry(*number).is_none());
-            assert!(of(number).unwrap().pod.as_ref().unwrap().running);
+            assert!(member_at(number).unwrap().pod.as_ref().unwrap().running);
         }
         Step::Promote { member, .. } => {
-            check_joining(&seen, &facts, *member);
+            check_joining(&observed, &facts, *member);
             assert!(facts.is_caught_up(*member));
             assert_eq!(
-                of(member).unwrap().bootstrap_record().unwrap().action,
+                member_at(member)
+                    .unwrap()
+                    .bootstrap_record()
+                    .unwrap()
+                    .action,
                 Action::Run
             );
         }
@@ -99,57 +110,71 @@ pub fn check(choices: Vec<u8>) {
             assert!(
                 facts
                     .list_entry(*member)
-                    .is_some_and(|listed| !listed.learner)
+                    .is_some_and(|entry| !entry.learner)
             );
         }
-        Step::CreateBudget(least) | Step::ApplyBudget(least) => {
+        Step::CreateBudget(min_available) | Step::ApplyBudget(min_available) => {
             let voters = i32::try_from(facts.voters.len()).unwrap();
-            assert!(*least > voters / 2, "{least} of {voters}");
+            assert!(*min_available > voters / 2, "{min_available} of {voters}");
         }
-        Step::DeleteBudget(_) => assert!(facts.voters.len() <= 1 || seen.spec.hibernated),
-        Step::Defragment { .. } if seen.alarms.is_empty() => {
-            defrag::check(&seen, &facts, &step);
+        Step::DeleteBudget(_) => assert!(facts.voters.len() <= 1 || observed.spec.hibernated),
+        Step::Defragment { .. } if observed.alarms.is_empty() => {
+            defrag::check(&observed, &facts, &step);
         }
-        Step::MoveLeader { .. } if seen.alarms.is_empty() && defrag::is_under_way(&seen) => {
-            defrag::check(&seen, &facts, &step);
+        Step::MoveLeader { .. }
+            if observed.alarms.is_empty() && defrag::is_under_way(&observed) =>
+        {
+            defrag::check(&observed, &facts, &step);
         }
         Step::ReplaceSet { .. } | Step::EvictPod { .. } | Step::DeletePod { .. } => {
-            check_restart(&seen, &facts, &step);
+            check_restart(&observed, &facts, &step);
         }
         Step::ScaleSet {
             member, stopped, ..
-        } => {
-            let recovers = recover::is_under_way(&seen);
-            // A replaced member may be stopped to free its node for its successor.
-            let operation = seen.status.operation.as_ref();
-            let leaves = operation.is_some_and(|operation| {
-                operation.r#type == OperationType::Replace && operation.member == *member
-            });
-            let recovers = recovers || (leaves && *stopped);
-            // A fenced member may be needed for the quorum.
-            let needed = !*stopped && seen.member_list.is_none() && seen.fenced.contains(member);
-            assert!(recovers || needed || *stopped == seen.should_stop(*member));
-            if *stopped && !seen.spec.hibernated && facts.is_voter(*member) {
-                let healthy = facts.healthy_voters() - usize::from(facts.is_healthy(*member));
-                assert!(healthy >= quorum(facts.voters.len()), "the quorum is lost");
-                assert!(!facts.is_leader(*member), "it leads");
-            }
+        } => check_stop_or_start(&observed, &facts, *member, *stopped),
+        Step::MoveLeader { member, to, .. } => {
+            check_leadership_transfer(&observed, &facts, *member, *to)
         }
-        other => check_removal(&seen, &facts, other),
+        Step::Disarm(_) | Step::Compact(_) | Step::Defragment { .. } => {
+            check_alarm_step(&observed, &facts, &step)
+        }
+        other => check_removal(&observed, &facts, other),
+    }
+}
+
+/// Checks that a member is stopped or started only for a reason, and that the others keep a quorum.
+fn check_stop_or_start(observed: &Observed, facts: &Facts<'_>, member: i64, stopped: bool) {
+    // A replaced member may be stopped to free its node for its successor.
+    let is_replaced = observed.status.operation.as_ref().is_some_and(|operation| {
+        operation.r#type == OperationType::Replace && operation.member == member
+    });
+    // A fenced member may be needed for the quorum.
+    let is_needed = !stopped && observed.member_list.is_none() && observed.fenced.contains(&member);
+    assert!(
+        recover::is_under_way(observed)
+            || (is_replaced && stopped)
+            || is_needed
+            || stopped == observed.should_stop(member)
+    );
+
+    if stopped && !observed.spec.hibernated && facts.is_voter(member) {
+        let healthy = facts.healthy_voters() - usize::from(facts.is_healthy(member));
+        assert!(healthy >= quorum(facts.voters.len()), "the quorum is lost");
+        assert!(!facts.is_leader(member), "the member is the leader");
     }
 }
 
 /// Checks that a joining member fills a vacancy, or replaces a member that leaves afterwards.
-fn check_joining(seen: &Observed, facts: &Facts<'_>, number: i64) {
-    let operation = seen.status.operation.as_ref().expect("an operation");
+fn check_joining(observed: &Observed, facts: &Facts<'_>, number: i64) {
+    let operation = observed.status.operation.as_ref().expect("an operation");
     assert!(operation.joining_members().any(|member| member == number));
     if operation.r#type == OperationType::Replace {
         assert!(facts.others_healthy(operation.member) && facts.can_add_member());
         assert!(facts.is_voter(operation.member) && facts.voters.len() <= facts.desired_voters());
     } else {
-        let free = facts.voters.len().is_multiple_of(2) && facts.can_add_member();
+        let has_vacancy = facts.voters.len().is_multiple_of(2) && facts.can_add_member();
         assert!(
-            free || facts.all_voters_healthy(),
+            has_vacancy || facts.all_voters_healthy(),
             "while a voter is unhealthy"
         );
         assert!(facts.voters.len() < facts.desired_voters(), "one too many");
@@ -157,216 +182,255 @@ fn check_joining(seen: &Observed, facts: &Facts<'_>, number: i64) {
 }
 
 /// Checks a step that deletes a pod or changes its template.
-fn check_restart(seen: &Observed, facts: &Facts<'_>, step: &Step) {
+fn check_restart(observed: &Observed, facts: &Facts<'_>, step: &Step) {
     // A failing volume is remounted even while updates are paused.
-    let remounts = match step {
+    let is_remount = match step {
         Step::DeletePod { member, .. } => {
-            let pod = seen.members[member].pod.as_ref();
+            let pod = observed.members[member].pod.as_ref();
             let refused = pod.and_then(|pod| pod.refused.as_ref());
             refused.is_some_and(|refused| refused.reason == DISK_FAILED)
         }
         _ => false,
     };
     assert!(
-        !seen.spec.update.paused || remounts,
+        !observed.spec.update.paused || is_remount,
         "the spec pauses updates"
     );
-    let rolled = seen.status.operation.as_ref();
-    let rolled = rolled.filter(|operation| operation.r#type == OperationType::Roll);
-    let rolled = rolled.map(|operation| operation.member);
-    let serves = |number: i64| {
-        let pod = seen
+
+    let updating = observed
+        .status
+        .operation
+        .as_ref()
+        .filter(|operation| operation.r#type == OperationType::Roll)
+        .map(|operation| operation.member);
+    let is_serving = |number: i64| {
+        let pod = observed
             .members
             .get(&number)
             .and_then(|member| member.pod.as_ref());
         facts.is_healthy(number) && pod.is_some_and(|pod| pod.ready)
     };
+
     match step {
         Step::ReplaceSet { member, .. } => {
-            assert!(rolled == Some(*member) || !serves(*member));
-            let mut sets = seen.members.values().filter_map(|own| own.set.as_ref());
-            let lowered = sets.any(|set| set.quota.is_some_and(|quota| quota > QUOTA));
-            let answers = seen.members.values();
-            let mut answers = answers.filter_map(|own| own.response.as_ref()?.as_ref().ok());
-            let full = answers.any(|answer| answer.db_size >= QUOTA);
-            assert!(!lowered || !full, "it would end all writes");
+            assert!(updating == Some(*member) || !is_serving(*member));
+            let lowers_quota = observed
+                .members
+                .values()
+                .filter_map(|member_state| member_state.set.as_ref())
+                .any(|set| set.quota.is_some_and(|quota| quota > DEFAULT_QUOTA));
+            let is_full = observed
+                .members
+                .values()
+                .filter_map(|member_state| member_state.response.as_ref()?.as_ref().ok())
+                .any(|report| report.db_size >= DEFAULT_QUOTA);
+            assert!(
+                !lowers_quota || !is_full,
+                "the lower quota would block all writes"
+            );
         }
         Step::DeletePod { member, .. } => {
-            assert!(!serves(*member), "past the budget");
-            let pod = seen.members[member].pod.as_ref().unwrap();
-            let node = pod.node.as_ref().and_then(|node| seen.nodes.get(node));
-            assert!(node.is_none_or(|node| node.ready), "it may serve there");
+            assert!(
+                !is_serving(*member),
+                "a serving pod is deleted, not evicted"
+            );
+            let pod = observed.members[member].pod.as_ref().unwrap();
+            let node = pod.node.as_ref().and_then(|node| observed.nodes.get(node));
+            assert!(
+                node.is_none_or(|node| node.ready),
+                "the pod may still serve on its unreachable node"
+            );
         }
         Step::EvictPod { member, .. } => {
-            let own = &seen.members[member];
-            assert_eq!(own.set.as_ref().unwrap().template, seen.template);
-            let pod = &own.pod.as_ref().unwrap().template;
-            assert_ne!(*pod, seen.template, "for nothing");
-            let asked = pod.spec_hash != seen.template.spec_hash || seen.spec.tls.enabled.is_some();
+            let observed_member = &observed.members[member];
+            assert_eq!(
+                observed_member.set.as_ref().unwrap().template,
+                observed.template
+            );
+            let pod = &observed_member.pod.as_ref().unwrap().template;
+            assert_ne!(*pod, observed.template, "the pod is up to date");
+            let is_requested =
+                pod.spec_hash != observed.template.spec_hash || observed.spec.tls.enabled.is_some();
             assert!(
-                asked || seen.maintenance.open == Some(true),
+                is_requested || observed.maintenance.open == Some(true),
                 "no user requested it"
             );
+
             if !facts.is_responding(*member) {
-                let alone = seen.member_list.is_none() && seen.members.len() == 1;
-                assert!(alone || facts.can_pause(*member), "the quorum is lost");
+                let is_only_member = observed.member_list.is_none() && observed.members.len() == 1;
+                assert!(
+                    is_only_member || facts.can_pause(*member),
+                    "the quorum is lost"
+                );
                 return;
             }
-            assert_eq!(rolled, Some(*member));
+
+            assert_eq!(updating, Some(*member));
             let voters = facts.voters.len();
-            assert!(voters == 1 || !facts.is_leader(*member), "it leads");
-            let well = facts
+            assert!(
+                voters == 1 || !facts.is_leader(*member),
+                "the member is the leader"
+            );
+            let serving_voters = facts
                 .voters
                 .iter()
-                .filter_map(|voter| facts.member_number(voter));
-            let well = well.filter(|number| serves(*number)).count();
-            assert_eq!(well, voters, "while another one is unhealthy");
+                .filter_map(|voter| facts.member_number(voter))
+                .filter(|number| is_serving(*number))
+                .count();
+            assert_eq!(serving_voters, voters, "while another one is unhealthy");
             assert!(voters == 1 || voters > quorum(voters), "the quorum is lost");
         }
         other => panic!("{other:?}"),
     }
 }
 
-/// Checks a step that removes something.
-fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
-    let leaves = |number: i64| {
-        let operation = seen.status.operation.as_ref().expect("an operation");
-        assert!(operation.r#type.removes_member() && operation.member == number);
-        assert!(seen.member_list.is_some(), "without asking etcd");
-        true
-    };
-    // A member whose PVC is still Pending is recreated.
-    let empty = |number: &i64| {
-        let own = seen.members.get(number);
-        let held = own
-            .and_then(ObservedMember::bootstrap_record)
-            .map(|said| said.action)
-            == Some(Action::Hold);
-        let pending = own
-            .and_then(|own| own.volume.as_ref())
-            .is_some_and(|own| own.pending);
-        held && pending && facts.list_entry(*number).is_none()
-    };
+/// Checks that leadership moves only for a reason, and only to another healthy voter.
+fn check_leadership_transfer(observed: &Observed, facts: &Facts<'_>, leader: i64, to: u64) {
+    let will_stop = observed.status.operation.as_ref().is_some_and(|operation| {
+        operation.member == leader
+            && (operation.r#type.removes_member() || operation.r#type == OperationType::Roll)
+    });
+    let pod = observed.members[&leader].pod.as_ref().unwrap();
+    let node = pod.node.as_ref().and_then(|node| observed.nodes.get(node));
+    let is_cordoned = node.is_some_and(|node| node.cordoned);
+    assert!(
+        will_stop
+            || is_cordoned
+            || observed.fenced.contains(&leader)
+            || !observed.alarms.is_empty()
+    );
+    assert!(facts.is_leader(leader));
+
+    let entry = facts.voters.iter().find(|voter| voter.id == to).unwrap();
+    let transferee = facts.member_number(entry).unwrap();
+    assert!(transferee != leader && facts.is_healthy(transferee));
+}
+
+/// Checks a step that handles an alarm.
+fn check_alarm_step(observed: &Observed, facts: &Facts<'_>, step: &Step) {
     match step {
-        Step::DeleteSet { member, .. } if empty(member) => {}
-        Step::DeleteVolume { member, .. } if empty(member) => {
-            assert!(seen.members[member].set.is_none(), "before its pod");
-        }
-        Step::UnserveSet { member, .. } | Step::UnservePod { member, .. } => {
-            let stops = seen.fenced.contains(member) || recover::is_under_way(seen);
-            assert!(stops || facts.is_foreign(*member) || leaves(*member));
-        }
-        Step::MoveLeader { member, to, .. } => {
-            let operation = seen.status.operation.as_ref();
-            let own = operation.filter(|operation| operation.member == *member);
-            let goes = own
-                .map(|own| own.r#type)
-                .is_some_and(|own| own.removes_member() || own == OperationType::Roll);
-            let pod = seen.members[member].pod.as_ref().unwrap();
-            let node = pod.node.as_ref().and_then(|node| seen.nodes.get(node));
-            let cordoned = node.is_some_and(|node| node.cordoned);
-            assert!(goes || cordoned || seen.fenced.contains(member) || !seen.alarms.is_empty());
-            assert!(facts.is_leader(*member));
-            let transferee = facts.voters.iter().find(|voter| voter.id == *to).unwrap();
-            let transferee = facts.member_number(transferee).unwrap();
-            assert!(transferee != *member && facts.is_healthy(transferee));
-        }
-        Step::RemoveMember { member, id } => {
-            assert!(leaves(*member));
-            assert_eq!(facts.list_entry(*member).map(|listed| listed.id), Some(*id));
-            let own = seen.members.get(member);
-            assert!(own.is_none_or(|own| {
-                own.pod
-                    .as_ref()
-                    .is_none_or(|pod| !pod.serving || pod.deleting)
-            }));
-            if facts.is_voter(*member) {
-                let others = facts.voters.len() - 1;
-                let healthy = facts.healthy_voters() - usize::from(facts.is_healthy(*member));
-                assert!(
-                    others > 0 && healthy >= quorum(others),
-                    "the quorum is lost"
-                );
-                assert!(!facts.is_leader(*member), "it leads");
-                let operation = seen.status.operation.as_ref().unwrap();
-                let successor = operation
-                    .partner
-                    .and_then(|partner| seen.members.get(&partner));
-                let pod = successor.and_then(|seen| seen.pod.as_ref());
-                let votes = operation
-                    .partner
-                    .is_some_and(|partner| facts.is_voter(partner));
-                let runs = votes || pod.is_some_and(|pod| pod.running);
-                let replaced = operation.r#type == OperationType::Replace;
-                assert!(
-                    !replaced || runs || !facts.is_healthy(*member) || facts.has_corrupt_alarm(),
-                    "a serving member has no successor"
-                );
-            }
-        }
-        Step::DeleteSet { member, .. }
-        | Step::RetireVolume { member, .. }
-        | Step::DeleteRecord { member, .. } => {
-            assert!(leaves(*member));
-            assert!(
-                facts.list_entry(*member).is_none(),
-                "of a member of the cluster"
-            );
-            let own = &seen.members[member];
-            // A volume with another member's data is retired while its pod still reports that.
-            let foreign = matches!(step, Step::RetireVolume { by, .. } if *by == FOREIGN_DATA);
-            let set = foreign || matches!(step, Step::DeleteSet { .. });
-            assert!(set || own.set.is_none(), "before its pod");
-            let volume = matches!(step, Step::RetireVolume { .. });
-            assert!(set || volume || own.volume.is_none(), "before its disk");
-        }
         Step::Disarm(alarm) => {
-            assert!(seen.alarms.contains(alarm));
-            let listed = facts.voters.iter().chain(&facts.learners);
-            let mut listed = listed.filter_map(|member| facts.member_number(member));
+            assert!(observed.alarms.contains(alarm));
+            let mut members = facts
+                .voters
+                .iter()
+                .chain(&facts.learners)
+                .filter_map(|entry| facts.member_number(entry));
+            let has_room = |number: i64| {
+                observed
+                    .members
+                    .get(&number)
+                    .and_then(|member| member.response.as_ref()?.as_ref().ok())
+                    .is_none_or(|report| report.db_size < report.db_quota / 10 * 9)
+            };
             match alarm.kind {
-                AlarmKind::Corrupt => assert!(listed.all(|number| !facts.is_corrupt(number))),
+                AlarmKind::Corrupt => assert!(members.all(|number| !facts.is_corrupt(number))),
                 // No write goes through a learner, and learners are not defragmented.
-                AlarmKind::NoSpace => {
-                    assert!(
-                        listed
-                            .filter(|number| facts.is_voter(*number))
-                            .all(|number| {
-                                let answer = seen
-                                    .members
-                                    .get(&number)
-                                    .and_then(|own| own.response.as_ref());
-                                let answer = answer.and_then(|answer| answer.as_ref().ok());
-                                answer
-                                    .is_none_or(|answer| answer.db_size < answer.db_quota / 10 * 9)
-                            })
-                    )
-                }
+                AlarmKind::NoSpace => assert!(
+                    members
+                        .filter(|number| facts.is_voter(*number))
+                        .all(has_room)
+                ),
             }
         }
         Step::Compact(_) => {
-            assert!(!seen.alarms.is_empty(), "compaction without an alarm");
+            assert!(!observed.alarms.is_empty(), "compaction without an alarm");
         }
         Step::Defragment { member, .. } => {
             let voters = facts.voters.len();
-            assert!(!facts.is_leader(*member) || voters == 1, "it leads");
-            // During a NOSPACE alarm no client writes, and the member serves reads while it is defragmented.
-            let full = seen.alarms.iter();
-            let mut full = full.filter(|alarm| alarm.kind == AlarmKind::NoSpace);
             assert!(
-                voters == 1 || facts.can_pause(*member) || full.next().is_some(),
+                !facts.is_leader(*member) || voters == 1,
+                "the member is the leader"
+            );
+
+            // During a NOSPACE alarm no client writes, and the member serves reads while it is defragmented.
+            let is_full = observed
+                .alarms
+                .iter()
+                .any(|alarm| alarm.kind == AlarmKind::NoSpace);
+            assert!(
+                voters == 1 || facts.can_pause(*member) || is_full,
                 "the quorum is lost"
             );
         }
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Asserts that the current operation removes this member, and that etcd's member list is known.
+fn assert_leaving(observed: &Observed, number: i64) {
+    let operation = observed.status.operation.as_ref().expect("an operation");
+    assert!(operation.r#type.removes_member() && operation.member == number);
+    assert!(
+        observed.member_list.is_some(),
+        "etcd's member list is unknown"
+    );
+}
+
+/// Checks a step that removes something.
+fn check_removal(observed: &Observed, facts: &Facts<'_>, step: &Step) {
+    // A member whose PVC is still Pending is recreated.
+    let is_unprovisioned = |number: &i64| {
+        let Some(member) = observed.members.get(number) else {
+            return false;
+        };
+        let is_held = member
+            .bootstrap_record()
+            .is_some_and(|record| record.action == Action::Hold);
+        let is_pending = member.volume.as_ref().is_some_and(|volume| volume.pending);
+        is_held && is_pending && facts.list_entry(*number).is_none()
+    };
+
+    match step {
+        Step::DeleteSet { member, .. } if is_unprovisioned(member) => {}
+        Step::DeleteVolume { member, .. } if is_unprovisioned(member) => {
+            assert!(
+                observed.members[member].set.is_none(),
+                "removed before its StatefulSet"
+            );
+        }
+        Step::UnserveSet { member, .. } | Step::UnservePod { member, .. } => {
+            let is_stopping = observed.fenced.contains(member) || recover::is_under_way(observed);
+            if !is_stopping && !facts.is_foreign(*member) {
+                assert_leaving(observed, *member);
+            }
+        }
+        Step::RemoveMember { member, id } => check_member_removal(observed, facts, *member, *id),
+        Step::DeleteSet { member, .. }
+        | Step::RetireVolume { member, .. }
+        | Step::DeleteRecord { member, .. } => {
+            assert_leaving(observed, *member);
+            assert!(
+                facts.list_entry(*member).is_none(),
+                "etcd still lists the member"
+            );
+            let observed_member = &observed.members[member];
+            // A volume with another member's data is retired while its pod still reports that.
+            let has_foreign_data =
+                matches!(step, Step::RetireVolume { by, .. } if *by == FOREIGN_DATA);
+            let may_have_statefulset = has_foreign_data || matches!(step, Step::DeleteSet { .. });
+            assert!(
+                may_have_statefulset || observed_member.set.is_none(),
+                "removed before its StatefulSet"
+            );
+            let may_have_volume = matches!(step, Step::RetireVolume { .. });
+            assert!(
+                may_have_statefulset || may_have_volume || observed_member.volume.is_none(),
+                "removed before its PVC"
+            );
+        }
         Step::DeleteVolume { member, .. } => {
-            let retain = &seen.spec.storage.retain;
-            let volume = &seen.retired[member];
+            let retain = &observed.spec.storage.retain;
+            let volume = &observed.retired[member];
             match volume.retired_by.as_deref() {
                 Some("Shrink") => assert_eq!(retain.on_scale_down, RetainPolicy::Delete),
                 Some("Abandon") => {}
                 Some("Replace") => {
                     let day = SignedDuration::from_hours(24);
-                    assert!(volume.retired_at.unwrap() + day <= seen.now, "too early");
+                    assert!(
+                        volume.retired_at.unwrap() + day <= observed.now,
+                        "the retention time has not passed"
+                    );
                 }
                 other => panic!("{other:?}"),
             }
@@ -375,34 +439,72 @@ fn check_removal(seen: &Observed, facts: &Facts<'_>, step: &Step) {
     }
 }
 
+/// Checks that a member leaves etcd only without client traffic, and that the others keep a quorum.
+fn check_member_removal(observed: &Observed, facts: &Facts<'_>, number: i64, id: u64) {
+    assert_leaving(observed, number);
+    assert_eq!(facts.list_entry(number).map(|entry| entry.id), Some(id));
+    let pod_of = |number: i64| {
+        observed
+            .members
+            .get(&number)
+            .and_then(|member| member.pod.as_ref())
+    };
+    assert!(pod_of(number).is_none_or(|pod| !pod.serving || pod.deleting));
+    if !facts.is_voter(number) {
+        return;
+    }
+
+    let others = facts.voters.len() - 1;
+    let healthy = facts.healthy_voters() - usize::from(facts.is_healthy(number));
+    assert!(
+        others > 0 && healthy >= quorum(others),
+        "the quorum is lost"
+    );
+    assert!(!facts.is_leader(number), "the member is the leader");
+
+    let operation = observed.status.operation.as_ref().unwrap();
+    let has_successor = operation.partner.is_some_and(|successor| {
+        facts.is_voter(successor) || pod_of(successor).is_some_and(|pod| pod.running)
+    });
+    let is_replaced = operation.r#type == OperationType::Replace;
+    assert!(
+        !is_replaced || has_successor || !facts.is_healthy(number) || facts.has_corrupt_alarm(),
+        "a serving member has no successor"
+    );
+}
+
 fn check_record(
-    seen: &Observed,
+    observed: &Observed,
     facts: &Facts<'_>,
     number: i64,
     record: &Record,
     volume_uid: Option<&str>,
 ) {
-    let member = &seen.members[&number];
+    let member = &observed.members[&number];
     assert_eq!(record.cluster_uid, "own");
+
     match record.action {
         Action::New => {
-            assert_eq!(seen.status.cluster_id, None, "founded over a known cluster");
-            assert_eq!(seen.members.len(), 1, "founded beside other members");
+            assert_eq!(
+                observed.status.cluster_id, None,
+                "bootstrap of a known cluster"
+            );
+            assert_eq!(observed.members.len(), 1, "bootstrap beside other members");
             let volume = member.volume.as_ref().unwrap();
             assert_eq!(volume.cluster_id, None);
             assert_eq!(volume_uid, Some(volume.preconditions.uid.as_str()));
-            let before = member
+            let recorded_uid = member
                 .record
                 .as_ref()
-                .and_then(|written| written.volume_uid.clone());
+                .and_then(|config_map| config_map.volume_uid.clone());
             assert!(
-                before.is_none_or(|before| before == volume.preconditions.uid),
-                "for another disk"
+                recorded_uid.is_none_or(|recorded_uid| recorded_uid == volume.preconditions.uid),
+                "the record was written for another PVC"
             );
-            let said = member.bootstrap_record().unwrap().action;
+            let action = member.bootstrap_record().unwrap().action;
             assert!(
-                matches!(said, Action::Hold | Action::New),
-                "{said:?} became new"
+                matches!(action, Action::Hold | Action::New),
+                "{action:?} became new"
             );
             assert!(record.member_pod_uid.is_some());
         }
@@ -414,7 +516,7 @@ fn check_record(
             assert!(facts.list_entry(number).is_some());
             assert!(record.member_pod_uid.is_some());
         }
-        Action::ForceNew => recover::check(seen, facts, number),
+        Action::ForceNew => recover::check(observed, facts, number),
         Action::Run | Action::Hold => {}
         Action::Restore => panic!("{record:?}"),
     }

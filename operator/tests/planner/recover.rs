@@ -10,94 +10,110 @@ use planner::{
     plan::Facts,
 };
 
-use crate::planner::picture::{Dice, made, names, record};
+use crate::planner::generate::{
+    CURRENT_SPEC, OWN_CLUSTER_ID_HEX, RandomBytes, cluster_names, random_record, template_of,
+};
 
 /// Removes the quorum and sets a recovery annotation, which is mostly valid.
-pub fn make_scenario(dice: &mut Dice, seen: &mut Observed) {
-    seen.member_list = None;
-    seen.alarms.clear();
-    seen.foreign.clear();
-    (seen.deleting, seen.spec.paused, seen.spec.hibernated) = (false, false, false);
-    (seen.peer_service, seen.client_service) = (Some(true), Some(true));
-    seen.status.cluster_id = Some("a".into());
-    seen.status.recovery = None;
-    seen.replace.clear();
-    let count = i64::from(dice.roll(3)) + 1;
+pub fn make_scenario(random: &mut RandomBytes, observed: &mut Observed) {
+    observed.member_list = None;
+    observed.alarms.clear();
+    observed.foreign.clear();
+    (
+        observed.deleting,
+        observed.spec.paused,
+        observed.spec.hibernated,
+    ) = (false, false, false);
+    (observed.peer_service, observed.client_service) = (Some(true), Some(true));
+    observed.status.cluster_id = Some(OWN_CLUSTER_ID_HEX.into());
+    observed.status.recovery = None;
+    observed.replace.clear();
+
+    // Most members are stopped, and have no pod.
+    let count = i64::from(random.below(3)) + 1;
     let mut members = BTreeMap::new();
     for number in 0..=count {
-        let mut member = seen.members.remove(&number).unwrap_or_default();
-        let mut said = record(dice, number);
-        said.member_pod_uid = None;
-        said.action = match dice.roll(16) {
+        let mut member = observed.members.remove(&number).unwrap_or_default();
+        let mut record = random_record(random, number);
+        record.member_pod_uid = None;
+        record.action = match random.below(16) {
             15 => Action::ForceNew,
             14 => Action::Hold,
             _ => Action::Run,
         };
-        let id = said.record_id.clone();
-        member.record.get_or_insert_default().record = Some(said);
+        let record_id = record.record_id.clone();
+        member.record.get_or_insert_default().record = Some(record);
+
         let volume = member.volume.get_or_insert_default();
-        volume.cluster_id = Some("a".into());
-        volume.deleting = dice.rarely();
+        volume.cluster_id = Some(OWN_CLUSTER_ID_HEX.into());
+        volume.deleting = random.rarely();
         let set = member.set.get_or_insert_default();
-        (set.deleting, set.template) = (false, made("same"));
-        set.serving = dice.rarely();
-        set.stopped = !dice.rarely();
-        set.idle = set.stopped && !dice.rarely();
+        (set.deleting, set.template) = (false, template_of(CURRENT_SPEC));
+        set.serving = random.rarely();
+        set.stopped = !random.rarely();
+        set.idle = set.stopped && !random.rarely();
+
         member.response = None;
-        member.pod = member.pod.filter(|_| dice.roll(4) == 3);
+        member.pod = member.pod.filter(|_| random.one_in(4));
         if let Some(pod) = &mut member.pod {
-            (pod.record, pod.serving) = (Some(id), dice.rarely());
-            (pod.refused, pod.template) = (None, made("same"));
-            pod.deletion_deadline = dice.maybe(|_| seen.now - jiff::SignedDuration::from_mins(5));
+            (pod.record, pod.serving) = (Some(record_id), random.rarely());
+            (pod.refused, pod.template) = (None, template_of(CURRENT_SPEC));
+            pod.deletion_deadline =
+                random.maybe(|_| observed.now - jiff::SignedDuration::from_mins(5));
         }
         members.insert(number, member);
     }
-    seen.members = members;
-    let others = (1..=count).map(|number| format!("{:?}", names().member(number)));
-    let others: Vec<String> = others.collect();
-    let risk = match dice.roll(3) {
+    observed.members = members;
+
+    // The annotation names db-0 as the survivor, and discards all others.
+    let others: Vec<String> = (1..=count)
+        .map(|number| format!("{:?}", cluster_names().member(number)))
+        .collect();
+    let accept_split_risk = match random.below(3) {
         0 => r#","acceptSplitRisk":"db""#,
-        1 if dice.rarely() => r#","acceptSplitRisk":"other""#,
+        1 if random.rarely() => r#","acceptSplitRisk":"other""#,
         _ => "",
     };
-    let text = format!(
-        r#"{{"from":"db-0","discard":[{}]{risk}}}"#,
+    let annotation = format!(
+        r#"{{"from":"db-0","discard":[{}]{accept_split_risk}}}"#,
         others.join(",")
     );
-    if !dice.rarely() {
-        seen.annotations.insert(RECOVER.to_owned(), text);
+    if !random.rarely() {
+        observed.annotations.insert(RECOVER.to_owned(), annotation);
     }
 }
 
 /// Whether a quorum recovery is in progress.
-pub fn is_under_way(seen: &Observed) -> bool {
-    let operation = seen.status.operation.as_ref();
-    seen.member_list.is_none()
+pub fn is_under_way(observed: &Observed) -> bool {
+    let operation = observed.status.operation.as_ref();
+    observed.member_list.is_none()
         && operation.is_some_and(|operation| operation.r#type == OperationType::Recover)
 }
 
 /// Checks that no other member could form the cluster when this one gets `force-new`.
-pub fn check(seen: &Observed, facts: &Facts<'_>, number: i64) {
-    assert!(is_under_way(seen) && facts.cluster_id.is_some());
-    let text = &seen.annotations[RECOVER];
-    assert!(text.contains(&format!(r#""from":"{}""#, names().member(number))));
-    let accepted = text.contains(r#""acceptSplitRisk":"db""#);
-    let stands = |member: &ObservedMember| {
+pub fn check(observed: &Observed, facts: &Facts<'_>, number: i64) {
+    assert!(is_under_way(observed) && facts.cluster_id.is_some());
+    let annotation = &observed.annotations[RECOVER];
+    assert!(annotation.contains(&format!(r#""from":"{}""#, cluster_names().member(number))));
+    let accepts_split_risk = annotation.contains(r#""acceptSplitRisk":"db""#);
+
+    let is_stopped = |member: &ObservedMember| {
         let set = member.set.as_ref();
         set.is_none_or(|set| set.stopped || set.deleting)
     };
-    let gets_none = |member: &ObservedMember| member.set.as_ref().is_none_or(|set| set.idle);
-    for (other, member) in &seen.members {
-        let waits = member.bootstrap_record().map(|said| said.action) == Some(Action::Hold);
-        if waits && *other != number {
+    let gets_no_pod = |member: &ObservedMember| member.set.as_ref().is_none_or(|set| set.idle);
+    for (other, member) in &observed.members {
+        let is_on_hold =
+            member.bootstrap_record().map(|record| record.action) == Some(Action::Hold);
+        if is_on_hold && *other != number {
             continue;
         }
-        assert!(stands(member), "db-{other} is not stopped");
+        assert!(is_stopped(member), "db-{other} is not stopped");
         let pod = member.pod.as_ref();
-        let unreachable =
-            facts.unreachable_reason(*other).is_some() && accepted && *other != number;
-        let ended = pod.is_none() && gets_none(member);
-        assert!(ended || unreachable, "db-{other} may still run");
+        let is_unreachable =
+            facts.unreachable_reason(*other).is_some() && accepts_split_risk && *other != number;
+        let has_ended = pod.is_none() && gets_no_pod(member);
+        assert!(has_ended || is_unreachable, "db-{other} may still run");
         assert!(
             pod.is_none_or(|pod| !pod.serving),
             "clients reach db-{other}"

@@ -26,13 +26,62 @@ use planner::{
 use serde_json::{from_value, json};
 
 use crate::planner::{
-    picture::{ago, healthy_cluster, made},
-    settled,
+    generate::{
+        CURRENT_SPEC, FOREIGN_CLUSTER_ID, GIB, OLDER_SPEC, healthy_cluster, in_minutes,
+        minutes_ago, template_of,
+    },
+    plan_until_stable,
 };
 
-/// A change and the expected decision: the step, then the reason. `!` marks a reason that needs a user's action. `-`
-/// means that the rule does not decide.
-type Row = (fn(&mut Observed), &'static str);
+/// A change to the healthy cluster, and the rule's expected decision.
+type Row = (fn(&mut Observed), Decision);
+
+struct TruthTable {
+    rule: &'static str,
+    rows: &'static [Row],
+}
+
+/// The step that a rule chooses, and the reason that it gives for one of two conditions.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Decision {
+    step: Option<&'static str>,
+    reconciling: Option<&'static str>,
+    stalled: Option<&'static str>,
+}
+
+/// The rule leaves the decision to the later rules.
+const NO_DECISION: Decision = Decision {
+    step: None,
+    reconciling: None,
+    stalled: None,
+};
+
+const fn step(name: &'static str) -> Decision {
+    Decision {
+        step: Some(name),
+        ..NO_DECISION
+    }
+}
+
+impl Decision {
+    /// The operator makes progress by itself.
+    const fn reconciling(self, reason: &'static str) -> Self {
+        Self {
+            reconciling: Some(reason),
+            ..self
+        }
+    }
+
+    /// A user has to act.
+    const fn stalled(self, reason: &'static str) -> Self {
+        Self {
+            stalled: Some(reason),
+            ..self
+        }
+    }
+}
+
+fn no_change(_: &mut Observed) {}
 
 /// A release that implements an older etcd, and the running one.
 const RELEASES: &[Release] = &[
@@ -46,69 +95,73 @@ const RELEASES: &[Release] = &[
     },
 ];
 
-fn member(seen: &mut Observed, number: i64) -> &mut ObservedMember {
-    seen.members.get_mut(&number).unwrap()
+fn member_mut(observed: &mut Observed, number: i64) -> &mut ObservedMember {
+    observed.members.get_mut(&number).unwrap()
 }
 
-fn set(seen: &mut Observed, number: i64) -> &mut ObservedStatefulSet {
-    member(seen, number).set.as_mut().unwrap()
+fn statefulset_mut(observed: &mut Observed, number: i64) -> &mut ObservedStatefulSet {
+    member_mut(observed, number).set.as_mut().unwrap()
 }
 
-fn volume(seen: &mut Observed, number: i64) -> &mut Volume {
-    member(seen, number).volume.as_mut().unwrap()
+fn volume_mut(observed: &mut Observed, number: i64) -> &mut Volume {
+    member_mut(observed, number).volume.as_mut().unwrap()
 }
 
-fn pod(seen: &mut Observed, number: i64) -> &mut ObservedPod {
-    member(seen, number).pod.as_mut().unwrap()
+fn pod_mut(observed: &mut Observed, number: i64) -> &mut ObservedPod {
+    member_mut(observed, number).pod.as_mut().unwrap()
 }
 
-fn answer(seen: &mut Observed, number: i64) -> &mut StatusReport {
-    let answer = member(seen, number).response.as_mut().unwrap();
-    answer.as_mut().unwrap()
+fn report_mut(observed: &mut Observed, number: i64) -> &mut StatusReport {
+    let report = member_mut(observed, number).response.as_mut().unwrap();
+    report.as_mut().unwrap()
 }
 
 /// Its server does not answer, and its pod has not been ready for ten minutes.
-fn fail(seen: &mut Observed, number: i64) {
-    member(seen, number).response = Some(Err("cannot connect".into()));
-    let pod = pod(seen, number);
-    (pod.ready, pod.since, pod.created) = (false, Some(ago(10)), Some(ago(60)));
-    let name = seen.names.member(number);
-    let mut members = seen.status.members.iter_mut();
-    let status = members.find(|status| status.name == name).unwrap();
-    status.down_since = Some(Time(ago(10)));
+fn fail_member(observed: &mut Observed, number: i64) {
+    member_mut(observed, number).response = Some(Err("cannot connect".into()));
+    let pod = pod_mut(observed, number);
+    (pod.ready, pod.since, pod.created) = (false, Some(minutes_ago(10)), Some(minutes_ago(60)));
+    let name = observed.names.member(number);
+    let status = observed
+        .status
+        .members
+        .iter_mut()
+        .find(|status| status.name == name)
+        .unwrap();
+    status.down_since = Some(Time(minutes_ago(10)));
 }
 
 /// Its server exits with this reason.
-fn refuse(seen: &mut Observed, number: i64, reason: &str) {
-    fail(seen, number);
-    pod(seen, number).refused = Some(Termination {
+fn crash_member(observed: &mut Observed, number: i64, reason: &str) {
+    fail_member(observed, number);
+    pod_mut(observed, number).refused = Some(Termination {
         reason: reason.into(),
         message: "no data".into(),
         exit_code: 64,
     });
 }
 
-fn lose_quorum(seen: &mut Observed) {
-    seen.member_list = None;
-    refuse(seen, 1, DATA_LOST);
-    refuse(seen, 2, DATA_LOST);
+fn lose_quorum(observed: &mut Observed) {
+    observed.member_list = None;
+    crash_member(observed, 1, DATA_LOST);
+    crash_member(observed, 2, DATA_LOST);
 }
 
-fn annotate(seen: &mut Observed, key: &str, value: &str) {
-    seen.annotations.insert(key.into(), value.into());
+fn annotate(observed: &mut Observed, key: &str, value: &str) {
+    observed.annotations.insert(key.into(), value.into());
 }
 
-fn defer(seen: &mut Observed, step: &'static str) {
+fn defer_step(observed: &mut Observed, step: &'static str) {
     let deferred = DeferredStep {
         attempts: 1,
-        until: ago(-1),
+        until: in_minutes(1),
         message: "exceeded quota".into(),
         refused: Some("RequestRefused"),
     };
-    seen.deferred.insert(step.into(), deferred);
+    observed.deferred.insert(step.into(), deferred);
 }
 
-fn foreign(kind: &'static str, name: &str) -> Foreign {
+fn foreign_object(kind: &'static str, name: &str) -> Foreign {
     Foreign {
         kind,
         name: name.into(),
@@ -117,31 +170,31 @@ fn foreign(kind: &'static str, name: &str) -> Foreign {
     }
 }
 
-fn raise(seen: &mut Observed, kind: AlarmKind) {
-    seen.alarms.push(Alarm { kind, member: 2 });
+fn raise_alarm(observed: &mut Observed, kind: AlarmKind) {
+    observed.alarms.push(Alarm { kind, member: 2 });
 }
 
 /// Makes all members run an older spec.
-fn change_spec(seen: &mut Observed) {
+fn outdate_all_members(observed: &mut Observed) {
     for number in 0..3 {
-        set(seen, number).template = made("other");
-        pod(seen, number).template = made("other");
+        statefulset_mut(observed, number).template = template_of(OLDER_SPEC);
+        pod_mut(observed, number).template = template_of(OLDER_SPEC);
     }
 }
 
-fn cordon(seen: &mut Observed, number: i64) {
+fn cordon_node_of(observed: &mut Observed, number: i64) {
     let node = ObservedNode {
         ready: true,
         cordoned: true,
         ..ObservedNode::default()
     };
     let name = format!("cordoned-{number}");
-    pod(seen, number).node = Some(name.clone());
-    seen.nodes.insert(name, node);
+    pod_mut(observed, number).node = Some(name.clone());
+    observed.nodes.insert(name, node);
 }
 
-fn operate(seen: &mut Observed, r#type: OperationType, member: i64) {
-    seen.status.operation = Some(Operation {
+fn start_operation(observed: &mut Observed, r#type: OperationType, member: i64) {
+    observed.status.operation = Some(Operation {
         id: "operation".into(),
         member_name: None,
         r#type,
@@ -149,68 +202,69 @@ fn operate(seen: &mut Observed, r#type: OperationType, member: i64) {
         partner: None,
         step: String::new(),
         spec_hash: "spec".into(),
-        started_at: Time(ago(1)),
+        started_at: Time(minutes_ago(1)),
         attempt: 1,
-        deadline: Time(ago(-9)),
+        deadline: Time(in_minutes(9)),
         learner_since: None,
     });
 }
 
 /// Removes it from etcd's member list, as a user might.
-fn remove(seen: &mut Observed, number: usize) {
-    seen.member_list.as_mut().unwrap().remove(number);
+fn remove_from_etcd(observed: &mut Observed, number: usize) {
+    observed.member_list.as_mut().unwrap().remove(number);
 }
 
-fn forget_cluster(seen: &mut Observed) {
-    seen.status.cluster_id = None;
+fn forget_cluster_id(observed: &mut Observed) {
+    observed.status.cluster_id = None;
     for number in 0..3 {
-        volume(seen, number).cluster_id = None;
-        fail(seen, number);
+        volume_mut(observed, number).cluster_id = None;
+        fail_member(observed, number);
     }
 }
 
-fn back_up(seen: &mut Observed) {
-    seen.spec.backup = from_value(json!({ "volume": { "claimName": "backups" } })).unwrap();
-    seen.spec.network_policy.enabled = false;
+fn enable_backups(observed: &mut Observed) {
+    observed.spec.backup = from_value(json!({ "volume": { "claimName": "backups" } })).unwrap();
+    observed.spec.network_policy.enabled = false;
 }
 
-fn delete_after_base(seen: &mut Observed, minutes: i64) {
-    back_up(seen);
-    seen.spec.backup.as_mut().unwrap().before_deletion = true;
-    seen.backups.finalizers = vec![FINAL_BACKUP.into()];
-    seen.backups.deleted = Some(ago(minutes));
+fn delete_with_final_backup(observed: &mut Observed, minutes_since_deletion: i64) {
+    enable_backups(observed);
+    observed.spec.backup.as_mut().unwrap().before_deletion = true;
+    observed.backups.finalizers = vec![FINAL_BACKUP.into()];
+    observed.backups.deleted = Some(minutes_ago(minutes_since_deletion));
 }
 
 /// A restore in this phase, whose status is not written now.
-fn restore(seen: &mut Observed, phase: RestorePhase) {
-    back_up(seen);
+fn start_restore(observed: &mut Observed, phase: RestorePhase) {
+    enable_backups(observed);
     let request =
         json!({ "metadata": { "name": "undo", "uid": "r" }, "spec": { "cluster": "db" } });
-    seen.backups.restores = vec![from_value(request).unwrap()];
+    observed.backups.restores = vec![from_value(request).unwrap()];
     let progress = Progress {
         request: "r".into(),
         phase,
-        since: ago(1),
-        peer_url: seen.names.peer_url(3),
+        since: minutes_ago(1),
+        peer_url: observed.names.peer_url(3),
         ..Progress::default()
     };
-    seen.backups.staged = (phase != RestorePhase::Pending).then(|| StagedMember {
+    observed.backups.staged = (phase != RestorePhase::Pending).then(|| StagedMember {
         member: 3,
         volume: Volume::default(),
         progress,
     });
-    defer(seen, "ReportRestore");
+    defer_step(observed, "ReportRestore");
 }
 
 /// A new cluster with backups, whose check of the archive has this result.
-fn check_archive(seen: &mut Observed, policy: &str, ended: Option<Result<&str, &str>>) {
-    back_up(seen);
-    seen.members.clear();
-    seen.status.cluster_id = None;
-    let rule = RULES.iter().find(|rule| rule.name == "CheckOwnArchive");
-    let verdict = rule
+fn check_archive(observed: &mut Observed, policy: &str, ended: Option<Result<&str, &str>>) {
+    enable_backups(observed);
+    observed.members.clear();
+    observed.status.cluster_id = None;
+    let verdict = RULES
+        .iter()
+        .find(|rule| rule.name == "CheckOwnArchive")
         .unwrap()
-        .decide(&Facts::of(seen), &mut seen.status.clone());
+        .decide(&Facts::of(observed), &mut observed.status.clone());
     let Step::Backup(step) = verdict.unwrap().step else {
         panic!("no step for backups");
     };
@@ -219,1050 +273,1204 @@ fn check_archive(seen: &mut Observed, policy: &str, ended: Option<Result<&str, &
     };
     let task = Task {
         pod: ObservedPod {
-            created: Some(ago(1)),
+            created: Some(minutes_ago(1)),
             ..ObservedPod::default()
         },
         ended: ended.map(|ended| ended.map(str::to_owned).map_err(str::to_owned)),
     };
-    seen.backups.tasks.insert(pod, task);
-    seen.spec.bootstrap = from_value(json!({ "onExistingBackup": policy })).unwrap();
+    observed.backups.tasks.insert(pod, task);
+    observed.spec.bootstrap = from_value(json!({ "onExistingBackup": policy })).unwrap();
 }
 
-const EMPTY: Option<Result<&str, &str>> = Some(Err("Error: there is no archive in s3://a/b"));
-const USED: Option<Result<&str, &str>> = Some(Ok(""));
-const DAMAGED: Option<Result<&str, &str>> = Some(Err("Error: history.json is damaged"));
+const NO_ARCHIVE: Option<Result<&str, &str>> = Some(Err("Error: there is no archive in s3://a/b"));
+const ARCHIVE_WITH_BACKUP: Option<Result<&str, &str>> = Some(Ok(""));
+const DAMAGED_ARCHIVE: Option<Result<&str, &str>> = Some(Err("Error: history.json is damaged"));
 
 /// In the order of the planner.
-const TABLES: &[(&str, &[Row])] = &[
-    (
-        "KeepVolumes",
-        &[
-            (|_| {}, "-"),
-            (|seen| volume(seen, 0).owned = true, "OwnVolume Arranging"),
+const TABLES: &[TruthTable] = &[
+    TruthTable {
+        rule: "KeepVolumes",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| {
-                    volume(seen, 0).owned = true;
-                    seen.deleting = true;
-                },
-                "OwnVolume Arranging",
+                |observed| volume_mut(observed, 0).owned = true,
+                step("OwnVolume").reconciling("Arranging"),
             ),
             (
-                |seen| {
-                    volume(seen, 0).owned = true;
-                    seen.spec.storage.retain.on_delete = RetainPolicy::Delete;
+                |observed| {
+                    volume_mut(observed, 0).owned = true;
+                    observed.deleting = true;
                 },
-                "-",
+                step("OwnVolume").reconciling("Arranging"),
             ),
             (
-                |seen| {
-                    volume(seen, 0).owned = true;
-                    defer(seen, "OwnVolume");
+                |observed| {
+                    volume_mut(observed, 0).owned = true;
+                    observed.spec.storage.retain.on_delete = RetainPolicy::Delete;
                 },
-                "-",
+                NO_DECISION,
+            ),
+            (
+                |observed| {
+                    volume_mut(observed, 0).owned = true;
+                    defer_step(observed, "OwnVolume");
+                },
+                NO_DECISION,
             ),
         ],
-    ),
-    (
-        "BackUpBeforeDeletion",
-        &[
-            (|seen| seen.backups.deleted = Some(ago(1)), "-"),
-            (|seen| delete_after_base(seen, 1), "StartBackup Deleting"),
+    },
+    TruthTable {
+        rule: "BackUpBeforeDeletion",
+        rows: &[
             (
-                |seen| {
-                    delete_after_base(seen, 1);
-                    seen.backups
+                |observed| observed.backups.deleted = Some(minutes_ago(1)),
+                NO_DECISION,
+            ),
+            (
+                |observed| delete_with_final_backup(observed, 1),
+                step("StartBackup").reconciling("Deleting"),
+            ),
+            (
+                |observed| {
+                    delete_with_final_backup(observed, 1);
+                    observed
+                        .backups
                         .tasks
                         .insert("db-backup-final".into(), Task::default());
                 },
-                "Wait Deleting",
+                step("Wait").reconciling("Deleting"),
             ),
             (
-                |seen| {
-                    delete_after_base(seen, 1);
-                    defer(seen, "StartBackup");
+                |observed| {
+                    delete_with_final_backup(observed, 1);
+                    defer_step(observed, "StartBackup");
                 },
-                "SetFinalizer Deleting",
+                step("SetFinalizer").reconciling("Deleting"),
             ),
-            (|seen| delete_after_base(seen, 16), "SetFinalizer Deleting"),
-        ],
-    ),
-    (
-        "AwaitDeletion",
-        &[
-            (|_| {}, "-"),
-            (|seen| seen.deleting = true, "Rest Deleting"),
-        ],
-    ),
-    (
-        "SuspendReconciliation",
-        &[
-            (|_| {}, "-"),
-            (lose_quorum, "-"),
-            (|seen| seen.spec.paused = true, "Rest"),
+            // The final backup has timed out.
             (
-                |seen| {
-                    seen.spec.paused = true;
-                    lose_quorum(seen);
-                },
-                "Rest !QuorumLost",
-            ),
-            (
-                |seen| {
-                    seen.spec.paused = true;
-                    answer(seen, 1).cluster_id = 0xb;
-                },
-                "Rest !ClusterIDMismatch",
+                |observed| delete_with_final_backup(observed, 16),
+                step("SetFinalizer").reconciling("Deleting"),
             ),
         ],
-    ),
-    (
-        "ResolveNameConflicts",
-        &[
-            (|_| {}, "-"),
+    },
+    TruthTable {
+        rule: "AwaitDeletion",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| seen.foreign.push(foreign("Service", "db-client")),
-                "Rest !NameConflict",
+                |observed| observed.deleting = true,
+                step("Rest").reconciling("Deleting"),
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "SuspendReconciliation",
+        rows: &[
+            (no_change, NO_DECISION),
+            (lose_quorum, NO_DECISION),
+            (|observed| observed.spec.paused = true, step("Rest")),
+            (
+                |observed| {
+                    observed.spec.paused = true;
+                    lose_quorum(observed);
+                },
+                step("Rest").stalled("QuorumLost"),
             ),
             (
-                |seen| {
-                    let going = foreign("Service", "db-client");
-                    seen.foreign.push(Foreign {
+                |observed| {
+                    observed.spec.paused = true;
+                    report_mut(observed, 1).cluster_id = FOREIGN_CLUSTER_ID;
+                },
+                step("Rest").stalled("ClusterIDMismatch"),
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "ResolveNameConflicts",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| {
+                    observed
+                        .foreign
+                        .push(foreign_object("Service", "db-client"))
+                },
+                step("Rest").stalled("NameConflict"),
+            ),
+            (
+                |observed| {
+                    let service = foreign_object("Service", "db-client");
+                    observed.foreign.push(Foreign {
                         will_be_deleted: true,
-                        ..going
+                        ..service
                     });
                 },
-                "Wait AwaitingRemoval",
+                step("Wait").reconciling("AwaitingRemoval"),
             ),
             // A running cluster does not need this name.
             (
-                |seen| seen.foreign.push(foreign("PersistentVolumeClaim", "db-7")),
-                "-",
+                |observed| {
+                    observed
+                        .foreign
+                        .push(foreign_object("PersistentVolumeClaim", "db-7"))
+                },
+                NO_DECISION,
             ),
             (
-                |seen| {
-                    seen.members.clear();
-                    seen.foreign.push(foreign("PersistentVolumeClaim", "db-7"));
+                |observed| {
+                    observed.members.clear();
+                    observed
+                        .foreign
+                        .push(foreign_object("PersistentVolumeClaim", "db-7"));
                 },
-                "Rest !AdoptionRequired",
+                step("Rest").stalled("AdoptionRequired"),
             ),
             (
-                |seen| {
-                    seen.members.clear();
-                    seen.foreign.push(foreign("PersistentVolumeClaim", "db-7"));
-                    annotate(seen, ADOPT, "old");
+                |observed| {
+                    observed.members.clear();
+                    observed
+                        .foreign
+                        .push(foreign_object("PersistentVolumeClaim", "db-7"));
+                    annotate(observed, ADOPT, "old");
                 },
-                "AdoptVolume Adopting",
+                step("AdoptVolume").reconciling("Adopting"),
             ),
         ],
-    ),
-    (
-        "MaintainCertificates",
-        &[
-            (|_| {}, "-"),
-            (|seen| seen.names.secure = true, "FoundAuthority Certifying"),
+    },
+    TruthTable {
+        rule: "MaintainCertificates",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| observed.names.secure = true,
+                step("FoundAuthority").reconciling("Certifying"),
+            ),
         ],
-    ),
-    (
-        "SwitchToRestoredMember",
-        &[
-            (|_| {}, "-"),
-            (|seen| restore(seen, RestorePhase::Restoring), "-"),
+    },
+    TruthTable {
+        rule: "SwitchToRestoredMember",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| restore(seen, RestorePhase::Stopping),
-                "ScaleSet Restoring",
+                |observed| start_restore(observed, RestorePhase::Restoring),
+                NO_DECISION,
             ),
             (
-                |seen| {
-                    restore(seen, RestorePhase::Stopping);
-                    seen.backups.restores.clear();
-                },
-                "AdvanceRestore Restoring",
+                |observed| start_restore(observed, RestorePhase::Stopping),
+                step("ScaleSet").reconciling("Restoring"),
             ),
             (
-                |seen| {
-                    restore(seen, RestorePhase::Starting);
-                    seen.members.insert(3, ObservedMember::default());
+                |observed| {
+                    start_restore(observed, RestorePhase::Stopping);
+                    observed.backups.restores.clear();
                 },
-                "WriteRecord Restoring",
+                step("AdvanceRestore").reconciling("Restoring"),
             ),
             (
-                |seen| {
-                    restore(seen, RestorePhase::CuttingOver);
-                    seen.backups.restores.clear();
+                |observed| {
+                    start_restore(observed, RestorePhase::Starting);
+                    observed.members.insert(3, ObservedMember::default());
                 },
-                "DeleteSet Restoring",
+                step("WriteRecord").reconciling("Restoring"),
+            ),
+            (
+                |observed| {
+                    start_restore(observed, RestorePhase::CuttingOver);
+                    observed.backups.restores.clear();
+                },
+                step("DeleteSet").reconciling("Restoring"),
             ),
             // Users are not applied to the restored data yet.
             (
-                |seen| {
-                    restore(seen, RestorePhase::CuttingOver);
-                    seen.status.access = from_value(json!({ "clusterID": "old" })).unwrap();
+                |observed| {
+                    start_restore(observed, RestorePhase::CuttingOver);
+                    observed.status.access = from_value(json!({ "clusterID": "old" })).unwrap();
                 },
-                "Wait Restoring",
+                step("Wait").reconciling("Restoring"),
             ),
             (
-                |seen| {
-                    restore(seen, RestorePhase::CuttingOver);
-                    seen.status.access = from_value(json!({ "clusterID": "old" })).unwrap();
-                    seen.backups.staged.as_mut().unwrap().progress.since = ago(3);
+                |observed| {
+                    start_restore(observed, RestorePhase::CuttingOver);
+                    observed.status.access = from_value(json!({ "clusterID": "old" })).unwrap();
+                    observed.backups.staged.as_mut().unwrap().progress.since = minutes_ago(3);
                 },
-                "DeleteSet Restoring",
-            ),
-            (|seen| restore(seen, RestorePhase::Failed), "-"),
-        ],
-    ),
-    (
-        "IsolateForeignMembers",
-        &[
-            (|_| {}, "-"),
-            (
-                |seen| answer(seen, 1).cluster_id = 0xb,
-                "UnserveSet ClusterIDMismatch",
+                step("DeleteSet").reconciling("Restoring"),
             ),
             (
-                |seen| {
-                    answer(seen, 1).cluster_id = 0xb;
-                    set(seen, 1).serving = false;
-                    pod(seen, 1).serving = false;
-                },
-                "Rest !ClusterIDMismatch",
+                |observed| start_restore(observed, RestorePhase::Failed),
+                NO_DECISION,
             ),
         ],
-    ),
-    (
-        "MaintainSharedObjects",
-        &[
-            (|_| {}, "-"),
+    },
+    TruthTable {
+        rule: "IsolateForeignMembers",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| seen.peer_service = None,
-                "CreatePeerService Arranging",
+                |observed| report_mut(observed, 1).cluster_id = FOREIGN_CLUSTER_ID,
+                step("UnserveSet").reconciling("ClusterIDMismatch"),
             ),
             (
-                |seen| seen.peer_service = Some(false),
-                "ApplyPeerService Arranging",
-            ),
-            (
-                |seen| seen.client_service = None,
-                "CreateClientService Arranging",
-            ),
-            (|seen| seen.budget = None, "CreateBudget Arranging"),
-            (
-                |seen| seen.budget.as_mut().unwrap().min_available = 1,
-                "ApplyBudget Arranging",
-            ),
-            (
-                |seen| seen.network_policy = None,
-                "CreateNetworkPolicy Arranging",
-            ),
-            (
-                |seen| seen.spec.network_policy.enabled = false,
-                "DeleteNetworkPolicy Arranging",
-            ),
-            (
-                |seen| {
-                    seen.network_policy = None;
-                    defer(seen, "CreateNetworkPolicy");
+                |observed| {
+                    report_mut(observed, 1).cluster_id = FOREIGN_CLUSTER_ID;
+                    statefulset_mut(observed, 1).serving = false;
+                    pod_mut(observed, 1).serving = false;
                 },
-                "-",
+                step("Rest").stalled("ClusterIDMismatch"),
             ),
         ],
-    ),
-    (
-        "MaintainMemberObjects",
-        &[
-            (|_| {}, "-"),
+    },
+    TruthTable {
+        rule: "MaintainSharedObjects",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| volume(seen, 1).cluster_id = None,
-                "NoteCluster Arranging",
+                |observed| observed.peer_service = None,
+                step("CreatePeerService").reconciling("Arranging"),
             ),
             (
-                |seen| member(seen, 1).record = None,
-                "WriteRecord Arranging",
+                |observed| observed.peer_service = Some(false),
+                step("ApplyPeerService").reconciling("Arranging"),
             ),
-            (|seen| pod(seen, 1).record = None, "Announce Arranging"),
-            (|seen| set(seen, 1).serving = false, "ServeSet Arranging"),
-            (|seen| pod(seen, 1).serving = false, "ServePod Arranging"),
-            (|seen| member(seen, 1).set = None, "CreateSet Arranging"),
             (
-                |seen| {
-                    seen.member_list.as_mut().unwrap()[1].peer_urls =
+                |observed| observed.client_service = None,
+                step("CreateClientService").reconciling("Arranging"),
+            ),
+            (
+                |observed| observed.budget = None,
+                step("CreateBudget").reconciling("Arranging"),
+            ),
+            (
+                |observed| observed.budget.as_mut().unwrap().min_available = 1,
+                step("ApplyBudget").reconciling("Arranging"),
+            ),
+            (
+                |observed| observed.network_policy = None,
+                step("CreateNetworkPolicy").reconciling("Arranging"),
+            ),
+            (
+                |observed| observed.spec.network_policy.enabled = false,
+                step("DeleteNetworkPolicy").reconciling("Arranging"),
+            ),
+            (
+                |observed| {
+                    observed.network_policy = None;
+                    defer_step(observed, "CreateNetworkPolicy");
+                },
+                NO_DECISION,
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "MaintainMemberObjects",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| volume_mut(observed, 1).cluster_id = None,
+                step("NoteCluster").reconciling("Arranging"),
+            ),
+            (
+                |observed| member_mut(observed, 1).record = None,
+                step("WriteRecord").reconciling("Arranging"),
+            ),
+            (
+                |observed| pod_mut(observed, 1).record = None,
+                step("Announce").reconciling("Arranging"),
+            ),
+            (
+                |observed| statefulset_mut(observed, 1).serving = false,
+                step("ServeSet").reconciling("Arranging"),
+            ),
+            (
+                |observed| pod_mut(observed, 1).serving = false,
+                step("ServePod").reconciling("Arranging"),
+            ),
+            (
+                |observed| member_mut(observed, 1).set = None,
+                step("CreateSet").reconciling("Arranging"),
+            ),
+            (
+                |observed| {
+                    observed.member_list.as_mut().unwrap()[1].peer_urls =
                         vec!["http://10.0.0.7:2380".into()]
                 },
-                "MoveMember Arranging",
+                step("MoveMember").reconciling("Arranging"),
             ),
             // It is leaving, and gets no client traffic.
             (
-                |seen| {
-                    operate(seen, OperationType::Shrink, 1);
-                    set(seen, 1).serving = false;
+                |observed| {
+                    start_operation(observed, OperationType::Shrink, 1);
+                    statefulset_mut(observed, 1).serving = false;
                 },
-                "-",
+                NO_DECISION,
             ),
         ],
-    ),
-    (
-        "SetVolumeOwners",
-        &[
-            (|_| {}, "-"),
+    },
+    TruthTable {
+        rule: "SetVolumeOwners",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| seen.spec.storage.retain.on_delete = RetainPolicy::Delete,
-                "OwnVolume Arranging",
+                |observed| observed.spec.storage.retain.on_delete = RetainPolicy::Delete,
+                step("OwnVolume").reconciling("Arranging"),
             ),
         ],
-    ),
-    (
-        "MaintainBackups",
-        &[
-            (|_| {}, "-"),
-            (back_up, "WriteArchiver"),
+    },
+    TruthTable {
+        rule: "MaintainBackups",
+        rows: &[
+            (no_change, NO_DECISION),
+            (enable_backups, step("WriteArchiver")),
             (
-                |seen| {
-                    back_up(seen);
-                    defer(seen, "WriteArchiver");
+                |observed| {
+                    enable_backups(observed);
+                    defer_step(observed, "WriteArchiver");
                 },
-                "-",
+                NO_DECISION,
             ),
             (
-                |seen| {
-                    back_up(seen);
-                    seen.backups.unreadable = Some("no CRD".into());
+                |observed| {
+                    enable_backups(observed);
+                    observed.backups.unreadable = Some("no CRD".into());
                 },
-                "-",
+                NO_DECISION,
             ),
             (
-                |seen| seen.backups.archiver = Some(Default::default()),
-                "DeleteArchiver",
+                |observed| observed.backups.archiver = Some(Default::default()),
+                step("DeleteArchiver"),
             ),
         ],
-    ),
-    (
-        "CheckOwnArchive",
-        &[
-            (back_up, "-"),
+    },
+    TruthTable {
+        rule: "CheckOwnArchive",
+        rows: &[
+            (enable_backups, NO_DECISION),
             (
-                |seen| check_archive(seen, "Refuse", None),
-                "Wait CheckingArchive",
-            ),
-            (|seen| check_archive(seen, "Refuse", EMPTY), "-"),
-            (
-                |seen| check_archive(seen, "Refuse", USED),
-                "Wait !ArchiveHasBackup",
+                |observed| check_archive(observed, "Refuse", None),
+                step("Wait").reconciling("CheckingArchive"),
             ),
             (
-                |seen| check_archive(seen, "Refuse", DAMAGED),
-                "Wait !ArchiveUnreadable",
+                |observed| check_archive(observed, "Refuse", NO_ARCHIVE),
+                NO_DECISION,
             ),
-            (|seen| check_archive(seen, "Restore", USED), "-"),
             (
-                |seen| check_archive(seen, "Restore", DAMAGED),
-                "Wait !ArchiveUnreadable",
+                |observed| check_archive(observed, "Refuse", ARCHIVE_WITH_BACKUP),
+                step("Wait").stalled("ArchiveHasBackup"),
             ),
-            (|seen| check_archive(seen, "Ignore", None), "-"),
+            (
+                |observed| check_archive(observed, "Refuse", DAMAGED_ARCHIVE),
+                step("Wait").stalled("ArchiveUnreadable"),
+            ),
+            (
+                |observed| check_archive(observed, "Restore", ARCHIVE_WITH_BACKUP),
+                NO_DECISION,
+            ),
+            (
+                |observed| check_archive(observed, "Restore", DAMAGED_ARCHIVE),
+                step("Wait").stalled("ArchiveUnreadable"),
+            ),
+            (
+                |observed| check_archive(observed, "Ignore", None),
+                NO_DECISION,
+            ),
             // The answer was about another archive.
             (
-                |seen| {
-                    check_archive(seen, "Refuse", EMPTY);
+                |observed| {
+                    check_archive(observed, "Refuse", NO_ARCHIVE);
                     let other = json!({ "volume": { "claimName": "other" } });
-                    seen.spec.backup = from_value(other).unwrap();
+                    observed.spec.backup = from_value(other).unwrap();
                 },
-                "CheckArchive CheckingArchive",
+                step("CheckArchive").reconciling("CheckingArchive"),
             ),
             (
-                |seen| {
-                    check_archive(seen, "Refuse", None);
-                    seen.backups.tasks.clear();
-                    defer(seen, "CheckArchive");
+                |observed| {
+                    check_archive(observed, "Refuse", None);
+                    observed.backups.tasks.clear();
+                    defer_step(observed, "CheckArchive");
                 },
-                "Wait !ArchiveUnreadable",
+                step("Wait").stalled("ArchiveUnreadable"),
             ),
             // Its pod never starts.
             (
-                |seen| {
-                    check_archive(seen, "Refuse", None);
-                    seen.now = ago(-10);
+                |observed| {
+                    check_archive(observed, "Refuse", None);
+                    observed.now = in_minutes(10);
                 },
-                "DeleteTask !ArchiveUnreadable",
+                step("DeleteTask").stalled("ArchiveUnreadable"),
             ),
         ],
-    ),
-    (
-        "PrepareRestore",
-        &[
-            (|seen| check_archive(seen, "Restore", EMPTY), "-"),
+    },
+    TruthTable {
+        rule: "PrepareRestore",
+        rows: &[
             (
-                |seen| check_archive(seen, "Restore", USED),
-                "BeginRestore Restoring",
+                |observed| check_archive(observed, "Restore", NO_ARCHIVE),
+                NO_DECISION,
             ),
-            (back_up, "-"),
-            (|seen| restore(seen, RestorePhase::Pending), "BeginRestore"),
             (
-                |seen| {
-                    restore(seen, RestorePhase::Pending);
-                    seen.deferred.clear();
-                    seen.spec.hibernated = true;
+                |observed| check_archive(observed, "Restore", ARCHIVE_WITH_BACKUP),
+                step("BeginRestore").reconciling("Restoring"),
+            ),
+            (enable_backups, NO_DECISION),
+            (
+                |observed| start_restore(observed, RestorePhase::Pending),
+                step("BeginRestore"),
+            ),
+            (
+                |observed| {
+                    start_restore(observed, RestorePhase::Pending);
+                    observed.deferred.clear();
+                    observed.spec.hibernated = true;
                 },
-                "ReportRestore",
+                step("ReportRestore"),
             ),
             (
-                |seen| {
-                    restore(seen, RestorePhase::Failed);
-                    seen.backups.restores.clear();
+                |observed| {
+                    start_restore(observed, RestorePhase::Failed);
+                    observed.backups.restores.clear();
                 },
-                "DeleteVolume",
+                step("DeleteVolume"),
             ),
             (
-                |seen| seen.spec.bootstrap = from_value(json!({ "restore": {} })).unwrap(),
-                "-",
+                |observed| observed.spec.bootstrap = from_value(json!({ "restore": {} })).unwrap(),
+                NO_DECISION,
             ),
             (
-                |seen| {
-                    seen.spec.bootstrap = from_value(json!({ "restore": {} })).unwrap();
-                    seen.members.clear();
-                    seen.status.cluster_id = None;
+                |observed| {
+                    observed.spec.bootstrap = from_value(json!({ "restore": {} })).unwrap();
+                    observed.members.clear();
+                    observed.status.cluster_id = None;
                 },
-                "BeginRestore Restoring",
+                step("BeginRestore").reconciling("Restoring"),
             ),
         ],
-    ),
-    (
-        "RecoverQuorum",
-        &[
-            (|_| {}, "-"),
-            (lose_quorum, "-"),
+    },
+    TruthTable {
+        rule: "RecoverQuorum",
+        rows: &[
+            (no_change, NO_DECISION),
+            (lose_quorum, NO_DECISION),
             (
-                |seen| {
-                    lose_quorum(seen);
+                |observed| {
+                    lose_quorum(observed);
                     annotate(
-                        seen,
+                        observed,
                         RECOVER,
                         r#"{"from":"db-0","discard":["db-1","db-2"]}"#,
                     );
                 },
-                "UnserveSet RecoveringQuorum",
+                step("UnserveSet").reconciling("RecoveringQuorum"),
             ),
             // The cluster has a quorum, so no member is discarded.
             (
-                |seen| {
+                |observed| {
                     annotate(
-                        seen,
+                        observed,
                         RECOVER,
                         r#"{"from":"db-0","discard":["db-1","db-2"]}"#,
                     )
                 },
-                "-",
+                NO_DECISION,
             ),
         ],
-    ),
-    (
-        "StopOrStartMembers",
-        &[
-            (|_| {}, "-"),
-            (|seen| seen.spec.hibernated = true, "ScaleSet Stopping"),
+    },
+    TruthTable {
+        rule: "StopOrStartMembers",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| observed.spec.hibernated = true,
+                step("ScaleSet").reconciling("Stopping"),
+            ),
             // The current operation finishes first.
             (
-                |seen| {
-                    seen.spec.hibernated = true;
-                    operate(seen, OperationType::Roll, 1);
+                |observed| {
+                    observed.spec.hibernated = true;
+                    start_operation(observed, OperationType::Roll, 1);
                 },
-                "-",
+                NO_DECISION,
             ),
-            (|seen| set(seen, 1).stopped = true, "ScaleSet Resuming"),
-            (|seen| _ = seen.fenced.insert(1), "UnserveSet Stopping"),
+            (
+                |observed| statefulset_mut(observed, 1).stopped = true,
+                step("ScaleSet").reconciling("Resuming"),
+            ),
+            (
+                |observed| _ = observed.fenced.insert(1),
+                step("UnserveSet").reconciling("Stopping"),
+            ),
             // The others would have no quorum.
             (
-                |seen| {
-                    seen.fenced.insert(1);
-                    fail(seen, 2);
+                |observed| {
+                    observed.fenced.insert(1);
+                    fail_member(observed, 2);
                 },
-                "-",
+                NO_DECISION,
             ),
         ],
-    ),
-    (
-        "GrowVolumes",
-        &[
-            (|_| {}, "-"),
+    },
+    TruthTable {
+        rule: "GrowVolumes",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| {
-                    seen.spec.storage.size.0 = "16Gi".into();
-                    volume(seen, 1).class = Some("elastic".into());
-                    seen.expandable_classes.insert("elastic".into(), true);
+                |observed| {
+                    observed.spec.storage.size.0 = "16Gi".into();
+                    volume_mut(observed, 1).class = Some("elastic".into());
+                    observed.expandable_classes.insert("elastic".into(), true);
                 },
-                "GrowVolume GrowingStorage",
+                step("GrowVolume").reconciling("GrowingStorage"),
             ),
             // Its StorageClass does not allow expansion.
-            (|seen| seen.spec.storage.size.0 = "16Gi".into(), "-"),
-        ],
-    ),
-    (
-        "UpdateFailedMembers",
-        &[
-            (|_| {}, "-"),
-            (change_spec, "-"),
-            (|seen| fail(seen, 1), "-"),
             (
-                |seen| {
-                    change_spec(seen);
-                    fail(seen, 1);
-                },
-                "ReplaceSet Updating",
-            ),
-            (
-                |seen| {
-                    change_spec(seen);
-                    fail(seen, 1);
-                    set(seen, 1).template = made("same");
-                },
-                "DeletePod Updating",
-            ),
-            (
-                |seen| {
-                    change_spec(seen);
-                    fail(seen, 1);
-                    seen.spec.update.paused = true;
-                },
-                "-",
+                |observed| observed.spec.storage.size.0 = "16Gi".into(),
+                NO_DECISION,
             ),
         ],
-    ),
-    (
-        "RemountVolumes",
-        &[
-            (|_| {}, "-"),
-            (|seen| refuse(seen, 1, DISK_FAILED), "DeletePod Remounting"),
-            (|seen| refuse(seen, 1, DATA_LOST), "-"),
+    },
+    TruthTable {
+        rule: "UpdateFailedMembers",
+        rows: &[
+            (no_change, NO_DECISION),
+            (outdate_all_members, NO_DECISION),
+            (|observed| fail_member(observed, 1), NO_DECISION),
+            (
+                |observed| {
+                    outdate_all_members(observed);
+                    fail_member(observed, 1);
+                },
+                step("ReplaceSet").reconciling("Updating"),
+            ),
+            (
+                |observed| {
+                    outdate_all_members(observed);
+                    fail_member(observed, 1);
+                    statefulset_mut(observed, 1).template = template_of(CURRENT_SPEC);
+                },
+                step("DeletePod").reconciling("Updating"),
+            ),
+            (
+                |observed| {
+                    outdate_all_members(observed);
+                    fail_member(observed, 1);
+                    observed.spec.update.paused = true;
+                },
+                NO_DECISION,
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "RemountVolumes",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| crash_member(observed, 1, DISK_FAILED),
+                step("DeletePod").reconciling("Remounting"),
+            ),
+            (|observed| crash_member(observed, 1, DATA_LOST), NO_DECISION),
             // This pod has already remounted the volume.
             (
-                |seen| {
-                    refuse(seen, 1, DISK_FAILED);
-                    pod(seen, 1).created = Some(ago(5));
+                |observed| {
+                    crash_member(observed, 1, DISK_FAILED);
+                    pod_mut(observed, 1).created = Some(minutes_ago(5));
                 },
-                "-",
+                NO_DECISION,
             ),
         ],
-    ),
-    (
-        "RefuseRecovery",
-        &[
-            (|_| {}, "-"),
-            (lose_quorum, "-"),
+    },
+    TruthTable {
+        rule: "RefuseRecovery",
+        rows: &[
+            (no_change, NO_DECISION),
+            (lose_quorum, NO_DECISION),
             (
-                |seen| {
-                    lose_quorum(seen);
-                    annotate(seen, RECOVER, "db-0");
+                |observed| {
+                    lose_quorum(observed);
+                    annotate(observed, RECOVER, "db-0");
                 },
-                "Rest !RecoveryRefused",
+                step("Rest").stalled("RecoveryRefused"),
             ),
         ],
-    ),
-    (
-        "ReportLostQuorum",
-        &[
-            (|_| {}, "-"),
-            (lose_quorum, "Rest !QuorumLost"),
+    },
+    TruthTable {
+        rule: "ReportLostQuorum",
+        rows: &[
+            (no_change, NO_DECISION),
+            (lose_quorum, step("Rest").stalled("QuorumLost")),
             // The others are a quorum.
-            (|seen| refuse(seen, 1, DATA_LOST), "-"),
+            (|observed| crash_member(observed, 1, DATA_LOST), NO_DECISION),
         ],
-    ),
-    (
-        "RefuseFirstVersion",
-        &[
-            (|seen| seen.members.clear(), "-"),
+    },
+    TruthTable {
+        rule: "RefuseFirstVersion",
+        rows: &[
+            (|observed| observed.members.clear(), NO_DECISION),
             (
-                |seen| {
-                    seen.members.clear();
-                    seen.spec.version = Some("9.0.0".into());
+                |observed| {
+                    observed.members.clear();
+                    observed.spec.version = Some("9.0.0".into());
                 },
-                "Rest !VersionRefused",
+                step("Rest").stalled("VersionRefused"),
             ),
             // Existing members keep their version.
-            (|seen| seen.spec.version = Some("9.0.0".into()), "-"),
-        ],
-    ),
-    (
-        "ClearAlarms",
-        &[
-            (|_| {}, "-"),
             (
-                |seen| raise(seen, AlarmKind::NoSpace),
-                "Wait ReclaimingSpace",
-            ),
-            (
-                |seen| {
-                    raise(seen, AlarmKind::NoSpace);
-                    seen.spec.repair.mode = RepairMode::Manual;
-                },
-                "Rest !NoSpace",
-            ),
-            (
-                |seen| raise(seen, AlarmKind::Corrupt),
-                "Rest !CorruptUndecided",
-            ),
-            (
-                |seen| {
-                    raise(seen, AlarmKind::Corrupt);
-                    seen.is_hashing = true;
-                },
-                "Wait ComparingKeys",
+                |observed| observed.spec.version = Some("9.0.0".into()),
+                NO_DECISION,
             ),
         ],
-    ),
-    (
-        "MoveLeadership",
-        &[
-            (|_| {}, "-"),
-            (|seen| cordon(seen, 0), "MoveLeader VacatingNode"),
-            (|seen| cordon(seen, 1), "-"),
+    },
+    TruthTable {
+        rule: "ClearAlarms",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| raise_alarm(observed, AlarmKind::NoSpace),
+                step("Wait").reconciling("ReclaimingSpace"),
+            ),
+            (
+                |observed| {
+                    raise_alarm(observed, AlarmKind::NoSpace);
+                    observed.spec.repair.mode = RepairMode::Manual;
+                },
+                step("Rest").stalled("NoSpace"),
+            ),
+            (
+                |observed| raise_alarm(observed, AlarmKind::Corrupt),
+                step("Rest").stalled("CorruptUndecided"),
+            ),
+            (
+                |observed| {
+                    raise_alarm(observed, AlarmKind::Corrupt);
+                    observed.is_hashing = true;
+                },
+                step("Wait").reconciling("ComparingKeys"),
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "MoveLeadership",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| cordon_node_of(observed, 0),
+                step("MoveLeader").reconciling("VacatingNode"),
+            ),
+            (|observed| cordon_node_of(observed, 1), NO_DECISION),
             // No other member can lead.
-            (|seen| (0..3).for_each(|number| cordon(seen, number)), "-"),
-        ],
-    ),
-    (
-        "UpdateCrowdingMembers",
-        &[
-            (|_| {}, "-"),
             (
-                |seen| {
-                    change_spec(seen);
-                    crowd_out(seen);
+                |observed| (0..3).for_each(|number| cordon_node_of(observed, number)),
+                NO_DECISION,
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "UpdateCrowdingMembers",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| {
+                    outdate_all_members(observed);
+                    add_unschedulable_member(observed);
                 },
-                "ReplaceSet Updating",
+                step("ReplaceSet").reconciling("Updating"),
             ),
             // The members already run the current spec.
-            (crowd_out, "-"),
+            (add_unschedulable_member, NO_DECISION),
             (
-                |seen| {
-                    change_spec(seen);
-                    crowd_out(seen);
-                    seen.spec.pod.anti_affinity = AntiAffinity::Required;
+                |observed| {
+                    outdate_all_members(observed);
+                    add_unschedulable_member(observed);
+                    observed.spec.pod.anti_affinity = AntiAffinity::Required;
                 },
-                "-",
+                NO_DECISION,
             ),
             // One is being updated already.
             (
-                |seen| {
-                    change_spec(seen);
-                    crowd_out(seen);
-                    operate(seen, OperationType::Roll, 1);
+                |observed| {
+                    outdate_all_members(observed);
+                    add_unschedulable_member(observed);
+                    start_operation(observed, OperationType::Roll, 1);
                 },
-                "-",
+                NO_DECISION,
             ),
         ],
-    ),
-    (
-        "ContinueOperation",
-        &[
-            (|_| {}, "-"),
+    },
+    TruthTable {
+        rule: "ContinueOperation",
+        rows: &[
+            (no_change, NO_DECISION),
             // The objects of a manually removed member are deleted.
-            (|seen| remove(seen, 1), "DeleteSet Replacing"),
-            (|seen| refuse(seen, 1, DATA_LOST), "UnserveSet Replacing"),
             (
-                |seen| {
-                    change_spec(seen);
-                    operate(seen, OperationType::Roll, 1);
+                |observed| remove_from_etcd(observed, 1),
+                step("DeleteSet").reconciling("Replacing"),
+            ),
+            (
+                |observed| crash_member(observed, 1, DATA_LOST),
+                step("UnserveSet").reconciling("Replacing"),
+            ),
+            (
+                |observed| {
+                    outdate_all_members(observed);
+                    start_operation(observed, OperationType::Roll, 1);
                 },
-                "ReplaceSet Updating",
+                step("ReplaceSet").reconciling("Updating"),
             ),
             // Its successor is unschedulable, and gets this member's node.
-            (|seen| replace_crowded(seen, 1), "UnserveSet Replacing"),
             (
-                |seen| {
-                    replace_crowded(seen, 1);
-                    set(seen, 1).serving = false;
-                    pod(seen, 1).serving = false;
+                |observed| replace_without_free_node(observed, 1),
+                step("UnserveSet").reconciling("Replacing"),
+            ),
+            (
+                |observed| {
+                    replace_without_free_node(observed, 1);
+                    statefulset_mut(observed, 1).serving = false;
+                    pod_mut(observed, 1).serving = false;
                 },
-                "ScaleSet Replacing",
+                step("ScaleSet").reconciling("Replacing"),
             ),
             // The others would have no quorum without it, or its node is cordoned.
             (
-                |seen| {
-                    replace_crowded(seen, 1);
-                    fail(seen, 2);
+                |observed| {
+                    replace_without_free_node(observed, 1);
+                    fail_member(observed, 2);
                 },
-                "Wait Replacing",
+                step("Wait").reconciling("Replacing"),
             ),
             (
-                |seen| {
-                    replace_crowded(seen, 1);
-                    cordon(seen, 1);
+                |observed| {
+                    replace_without_free_node(observed, 1);
+                    cordon_node_of(observed, 1);
                 },
-                "Wait Replacing",
+                step("Wait").reconciling("Replacing"),
             ),
             // The updated member is ready again.
-            (|seen| operate(seen, OperationType::Roll, 1), "-"),
+            (
+                |observed| start_operation(observed, OperationType::Roll, 1),
+                NO_DECISION,
+            ),
             // The spec has the old number of replicas again.
-            (|seen| operate(seen, OperationType::Shrink, 1), "-"),
-        ],
-    ),
-    (
-        "HibernateCluster",
-        &[
-            (|_| {}, "-"),
-            (|seen| seen.spec.hibernated = true, "ScaleSet Stopping"),
-        ],
-    ),
-    (
-        "DeleteRetiredVolumes",
-        &[
-            (|_| {}, "-"),
-            (|seen| retire(seen, "Shrink", 0), "DeleteVolume Arranging"),
             (
-                |seen| {
-                    retire(seen, "Shrink", 0);
-                    seen.spec.storage.retain.on_scale_down = RetainPolicy::Retain;
-                },
-                "-",
+                |observed| start_operation(observed, OperationType::Shrink, 1),
+                NO_DECISION,
             ),
-            (|seen| retire(seen, "Replace", 23), "-"),
-            (|seen| retire(seen, "Replace", 25), "DeleteVolume Arranging"),
-            (|seen| retire(seen, "Recover", 900), "-"),
         ],
-    ),
-    (
-        "ReplaceMember",
-        &[
-            (|_| {}, "-"),
-            (|seen| fail(seen, 1), "-"),
+    },
+    TruthTable {
+        rule: "HibernateCluster",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| {
-                    refuse(seen, 1, DATA_LOST);
-                    seen.spec.repair.mode = RepairMode::Manual;
-                },
-                "Rest !DataLost",
+                |observed| observed.spec.hibernated = true,
+                step("ScaleSet").reconciling("Stopping"),
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "DeleteRetiredVolumes",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| add_retired_volume(observed, "Shrink", 0),
+                step("DeleteVolume").reconciling("Arranging"),
             ),
             (
-                |seen| {
-                    refuse(seen, 1, DATA_LOST);
-                    seen.spec.repair.disk_grace = "1h".into();
+                |observed| {
+                    add_retired_volume(observed, "Shrink", 0);
+                    observed.spec.storage.retain.on_scale_down = RetainPolicy::Retain;
                 },
-                "Wait DataLost",
+                NO_DECISION,
             ),
-            (|seen| _ = seen.replace.insert(1), "Hold Replacing"),
-        ],
-    ),
-    (
-        "RefuseSmallSizes",
-        &[
-            (|_| {}, "-"),
+            // The volume of a replaced member is kept for 24 hours, and that of a recovery for ever.
             (
-                |seen| {
-                    volume(seen, 1).size = Some(8 << 30);
-                    seen.spec.storage.size.0 = "256Mi".into();
+                |observed| add_retired_volume(observed, "Replace", 23),
+                NO_DECISION,
+            ),
+            (
+                |observed| add_retired_volume(observed, "Replace", 25),
+                step("DeleteVolume").reconciling("Arranging"),
+            ),
+            (
+                |observed| add_retired_volume(observed, "Recover", 900),
+                NO_DECISION,
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "ReplaceMember",
+        rows: &[
+            (no_change, NO_DECISION),
+            (|observed| fail_member(observed, 1), NO_DECISION),
+            (
+                |observed| {
+                    crash_member(observed, 1, DATA_LOST);
+                    observed.spec.repair.mode = RepairMode::Manual;
                 },
-                "Rest !StorageTooSmall",
+                step("Rest").stalled("DataLost"),
+            ),
+            (
+                |observed| {
+                    crash_member(observed, 1, DATA_LOST);
+                    observed.spec.repair.disk_grace = "1h".into();
+                },
+                step("Wait").reconciling("DataLost"),
+            ),
+            (
+                |observed| _ = observed.replace.insert(1),
+                step("Hold").reconciling("Replacing"),
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "RefuseSmallSizes",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| {
+                    volume_mut(observed, 1).size = Some(8 * GIB);
+                    observed.spec.storage.size.0 = "256Mi".into();
+                },
+                step("Rest").stalled("StorageTooSmall"),
             ),
             // The spec never had a larger size.
-            (|seen| seen.spec.storage.size.0 = "256Mi".into(), "-"),
-        ],
-    ),
-    (
-        "RefuseVersion",
-        &[
-            (|_| {}, "-"),
             (
-                |seen| seen.spec.version = Some("9.0.0".into()),
-                "Rest !VersionRefused",
+                |observed| observed.spec.storage.size.0 = "256Mi".into(),
+                NO_DECISION,
             ),
         ],
-    ),
-    (
-        "PrepareDowngrade",
-        &[
-            (|_| {}, "-"),
+    },
+    TruthTable {
+        rule: "RefuseVersion",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| {
-                    seen.settings.releases = RELEASES;
-                    seen.spec.version = Some("0.0.1".into());
+                |observed| observed.spec.version = Some("9.0.0".into()),
+                step("Rest").stalled("VersionRefused"),
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "PrepareDowngrade",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| {
+                    observed.settings.releases = RELEASES;
+                    observed.spec.version = Some("0.0.1".into());
                 },
-                "Downgrade Updating",
+                step("Downgrade").reconciling("Updating"),
             ),
             // The downgrade was reverted.
             (
-                |seen| {
-                    seen.settings.releases = RELEASES;
-                    answer(seen, 0).downgrade_target = Some((3, 6));
+                |observed| {
+                    observed.settings.releases = RELEASES;
+                    report_mut(observed, 0).downgrade_target = Some((3, 6));
                 },
-                "Downgrade Updating",
+                step("Downgrade").reconciling("Updating"),
             ),
         ],
-    ),
-    (
-        "ChangeTLS",
-        &[
-            (|_| {}, "-"),
+    },
+    TruthTable {
+        rule: "ChangeTLS",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| seen.spec.tls.enabled = Some(true),
-                "Wait ChangingTLS",
+                |observed| observed.spec.tls.enabled = Some(true),
+                step("Wait").reconciling("ChangingTLS"),
             ),
             // The annotation is set although no change of TLS is in progress.
-            (|seen| annotate(seen, CLIENTS_MOVED, "tls"), "-"),
-        ],
-    ),
-    (
-        "UpdateMember",
-        &[
-            (|_| {}, "-"),
-            (change_spec, "ReplaceSet Updating"),
             (
-                |seen| {
-                    change_spec(seen);
-                    fail(seen, 2);
-                },
-                "-",
-            ),
-            (
-                |seen| {
-                    change_spec(seen);
-                    seen.spec.update.paused = true;
-                },
-                "-",
+                |observed| annotate(observed, CLIENTS_MOVED, "tls"),
+                NO_DECISION,
             ),
         ],
-    ),
-    (
-        "ReportUnknownMembers",
-        &[
-            (|_| {}, "-"),
+    },
+    TruthTable {
+        rule: "UpdateMember",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| {
-                    let outside = Member {
+                outdate_all_members,
+                step("ReplaceSet").reconciling("Updating"),
+            ),
+            (
+                |observed| {
+                    outdate_all_members(observed);
+                    fail_member(observed, 2);
+                },
+                NO_DECISION,
+            ),
+            (
+                |observed| {
+                    outdate_all_members(observed);
+                    observed.spec.update.paused = true;
+                },
+                NO_DECISION,
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "ReportUnknownMembers",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| {
+                    let unknown_member = Member {
                         id: 77,
                         name: "outside".into(),
                         peer_urls: vec!["http://outside:2380".into()],
                         learner: false,
                     };
-                    seen.member_list.as_mut().unwrap().push(outside);
+                    observed.member_list.as_mut().unwrap().push(unknown_member);
                 },
-                "Rest !UnknownMember",
+                step("Rest").stalled("UnknownMember"),
             ),
         ],
-    ),
-    (
-        "ScaleIn",
-        &[
-            (|_| {}, "-"),
-            (|seen| seen.spec.replicas = 1, "UnserveSet Shrinking"),
+    },
+    TruthTable {
+        rule: "ScaleIn",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| {
-                    seen.spec.replicas = 1;
-                    seen.fenced.insert(2);
+                |observed| observed.spec.replicas = 1,
+                step("UnserveSet").reconciling("Shrinking"),
+            ),
+            (
+                |observed| {
+                    observed.spec.replicas = 1;
+                    observed.fenced.insert(2);
                 },
-                "Wait Shrinking",
+                step("Wait").reconciling("Shrinking"),
             ),
-            (|seen| seen.spec.replicas = 5, "-"),
+            (|observed| observed.spec.replicas = 5, NO_DECISION),
         ],
-    ),
-    (
-        "ScaleOut",
-        &[
-            (|_| {}, "-"),
-            (|seen| seen.spec.replicas = 5, "Hold Growing"),
+    },
+    TruthTable {
+        rule: "ScaleOut",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| {
-                    seen.spec.replicas = 5;
-                    fail(seen, 1);
+                |observed| observed.spec.replicas = 5,
+                step("Hold").reconciling("Growing"),
+            ),
+            (
+                |observed| {
+                    observed.spec.replicas = 5;
+                    fail_member(observed, 1);
                 },
-                "Wait Growing",
+                step("Wait").reconciling("Growing"),
             ),
-            (|seen| seen.spec.replicas = 1, "-"),
+            (|observed| observed.spec.replicas = 1, NO_DECISION),
         ],
-    ),
-    (
-        "AwaitAlarms",
-        &[
-            (|_| {}, "-"),
+    },
+    TruthTable {
+        rule: "AwaitAlarms",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| raise(seen, AlarmKind::NoSpace),
-                "Wait ReclaimingSpace",
+                |observed| raise_alarm(observed, AlarmKind::NoSpace),
+                step("Wait").reconciling("ReclaimingSpace"),
             ),
         ],
-    ),
-    (
-        "DefragmentMembers",
-        &[
-            (|_| {}, "-"),
+    },
+    TruthTable {
+        rule: "DefragmentMembers",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| annotate(seen, DEFRAGMENT, "now"),
-                "Defragment Defragmenting",
+                |observed| annotate(observed, DEFRAGMENT, "now"),
+                step("Defragment").reconciling("Defragmenting"),
             ),
             (
-                |seen| {
-                    annotate(seen, DEFRAGMENT, "now");
-                    fail(seen, 1);
+                |observed| {
+                    annotate(observed, DEFRAGMENT, "now");
+                    fail_member(observed, 1);
                 },
-                "-",
+                NO_DECISION,
             ),
         ],
-    ),
-    (
-        "ReportStaleRecovery",
-        &[
-            (|_| {}, "-"),
+    },
+    TruthTable {
+        rule: "ReportStaleRecovery",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| annotate(seen, RECOVER, r#"{"from":"db-0","discard":["db-1"]}"#),
-                "Rest !RecoveryRefused",
+                |observed| annotate(observed, RECOVER, r#"{"from":"db-0","discard":["db-1"]}"#),
+                step("Rest").stalled("RecoveryRefused"),
             ),
             (
-                |seen| annotate(seen, RECOVER, r#"{"from":"db-0","discard":["db-7"]}"#),
-                "-",
+                |observed| annotate(observed, RECOVER, r#"{"from":"db-0","discard":["db-7"]}"#),
+                NO_DECISION,
             ),
         ],
-    ),
-    (
-        "ReportRefusedFence",
-        &[
-            (|_| {}, "-"),
-            (|seen| _ = seen.fenced.insert(1), "Rest !FenceRefused"),
-        ],
-    ),
-    (
-        "ReportFailedRequests",
-        &[
-            (|_| {}, "-"),
+    },
+    TruthTable {
+        rule: "ReportRefusedFence",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| {
-                    seen.network_policy = None;
-                    defer(seen, "CreateNetworkPolicy");
+                |observed| _ = observed.fenced.insert(1),
+                step("Rest").stalled("FenceRefused"),
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "ReportFailedRequests",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| {
+                    observed.network_policy = None;
+                    defer_step(observed, "CreateNetworkPolicy");
                 },
-                "Rest !RequestRefused",
+                step("Rest").stalled("RequestRefused"),
             ),
             // It is no longer needed.
-            (|seen| defer(seen, "CreateNetworkPolicy"), "-"),
-        ],
-    ),
-    (
-        "ReportInvalidWindows",
-        &[
-            (|_| {}, "-"),
             (
-                |seen| seen.maintenance.parse_error = Some("found 25".into()),
-                "Rest !InvalidSchedule",
+                |observed| defer_step(observed, "CreateNetworkPolicy"),
+                NO_DECISION,
             ),
         ],
-    ),
-    (
-        "ReportUnknownCluster",
-        &[(|_| {}, "-"), (forget_cluster, "Rest !AdoptionRequired")],
-    ),
-    (
-        "AwaitQuorum",
-        &[
-            (|_| {}, "-"),
-            (|seen| seen.member_list = None, "Wait NoQuorum"),
-        ],
-    ),
-    (
-        "AwaitUpdate",
-        &[
-            (|_| {}, "-"),
+    },
+    TruthTable {
+        rule: "ReportInvalidWindows",
+        rows: &[
+            (no_change, NO_DECISION),
             (
-                |seen| {
-                    change_spec(seen);
-                    fail(seen, 1);
-                    set(seen, 1).template = made("same");
-                    pod(seen, 1).template = made("same");
+                |observed| observed.maintenance.parse_error = Some("found 25".into()),
+                step("Rest").stalled("InvalidSchedule"),
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "ReportUnknownCluster",
+        rows: &[
+            (no_change, NO_DECISION),
+            (forget_cluster_id, step("Rest").stalled("AdoptionRequired")),
+        ],
+    },
+    TruthTable {
+        rule: "AwaitQuorum",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| observed.member_list = None,
+                step("Wait").reconciling("NoQuorum"),
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "AwaitUpdate",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| {
+                    outdate_all_members(observed);
+                    fail_member(observed, 1);
+                    statefulset_mut(observed, 1).template = template_of(CURRENT_SPEC);
+                    pod_mut(observed, 1).template = template_of(CURRENT_SPEC);
                 },
-                "Rest !UpdateHalted",
+                step("Rest").stalled("UpdateHalted"),
             ),
             // The next member can be restarted.
-            (change_spec, "-"),
+            (outdate_all_members, NO_DECISION),
         ],
-    ),
-    (
-        "AwaitMembers",
-        &[
-            (|_| {}, "-"),
-            (|seen| fail(seen, 1), "Wait MembersNotReady"),
+    },
+    TruthTable {
+        rule: "AwaitMembers",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| fail_member(observed, 1),
+                step("Wait").reconciling("MembersNotReady"),
+            ),
         ],
-    ),
+    },
 ];
 
 /// Adds a new member that is unschedulable because of the anti-affinity of the others.
-fn crowd_out(seen: &mut Observed) {
-    let mut new = seen.members[&1].clone();
-    let record = new.record.as_mut().unwrap().record.as_mut().unwrap();
+fn add_unschedulable_member(observed: &mut Observed) {
+    let mut joining = observed.members[&1].clone();
+    let record = joining.record.as_mut().unwrap().record.as_mut().unwrap();
     record.action = Action::Hold;
-    new.response = None;
-    let set = new.set.as_mut().unwrap();
-    (set.serving, set.template) = (false, made("same"));
-    new.volume.as_mut().unwrap().cluster_id = None;
-    new.pod = Some(ObservedPod {
-        since: Some(ago(6)),
-        template: made("same"),
+    joining.response = None;
+    let set = joining.set.as_mut().unwrap();
+    (set.serving, set.template) = (false, template_of(CURRENT_SPEC));
+    joining.volume.as_mut().unwrap().cluster_id = None;
+    joining.pod = Some(ObservedPod {
+        since: Some(minutes_ago(6)),
+        template: template_of(CURRENT_SPEC),
         problem: Some("not scheduled: 3 node(s) didn't match pod anti-affinity rules".into()),
         ..ObservedPod::default()
     });
-    seen.members.insert(3, new);
+    observed.members.insert(3, joining);
 }
 
 /// Makes the unschedulable member the successor of a healthy one.
-fn replace_crowded(seen: &mut Observed, number: i64) {
-    crowd_out(seen);
-    seen.spec.pod.anti_affinity = AntiAffinity::Required;
-    seen.replace.insert(number);
-    operate(seen, OperationType::Replace, number);
-    seen.status.operation.as_mut().unwrap().partner = Some(3);
+fn replace_without_free_node(observed: &mut Observed, number: i64) {
+    add_unschedulable_member(observed);
+    observed.spec.pod.anti_affinity = AntiAffinity::Required;
+    observed.replace.insert(number);
+    start_operation(observed, OperationType::Replace, number);
+    observed.status.operation.as_mut().unwrap().partner = Some(3);
 }
 
-fn retire(seen: &mut Observed, by: &str, hours: i64) {
+fn add_retired_volume(observed: &mut Observed, operation: &str, hours: i64) {
     let volume = Volume {
-        retired_by: Some(by.into()),
-        retired_at: Some(ago(60 * hours)),
+        retired_by: Some(operation.into()),
+        retired_at: Some(minutes_ago(60 * hours)),
         ..Volume::default()
     };
-    seen.retired.insert(7, volume);
+    observed.retired.insert(7, volume);
 }
 
-/// Formats a decision as in the tables.
-fn text(decided: Option<Verdict>) -> String {
-    let Some(verdict) = decided else {
-        return "-".to_owned();
+fn decision_of(verdict: Option<Verdict>) -> Decision {
+    let Some(verdict) = verdict else {
+        return NO_DECISION;
     };
-    let stalled = verdict
-        .stalled
-        .map(|because| format!(" !{}", because.reason));
-    let working = verdict
-        .working
-        .map(|because| format!(" {}", because.reason));
-    let reason = stalled.or(working).unwrap_or_default();
-    format!("{}{reason}", verdict.step.name())
+    let decision = step(verdict.step.name());
+    match (verdict.stalled, verdict.working) {
+        (Some(cause), _) => decision.stalled(cause.reason),
+        (None, Some(cause)) => decision.reconciling(cause.reason),
+        (None, None) => decision,
+    }
 }
 
 fn idle_cluster() -> Observed {
-    let mut seen = healthy_cluster(3);
+    let mut observed = healthy_cluster(3);
     // This operator created all objects, so no update is pending.
     for number in 0..3 {
-        set(&mut seen, number).template = made("same");
-        pod(&mut seen, number).template = made("same");
+        statefulset_mut(&mut observed, number).template = template_of(CURRENT_SPEC);
+        pod_mut(&mut observed, number).template = template_of(CURRENT_SPEC);
     }
-    settled(seen).0
+    plan_until_stable(observed).0
 }
 
 #[test]
-fn each_rule_decides_as_its_table_says() {
-    let mut wrong = Vec::new();
-    for (name, rows) in TABLES {
+fn each_rule_matches_its_truth_table() {
+    let mut mismatches = Vec::new();
+    for TruthTable { rule: name, rows } in TABLES {
         let rule = RULES.iter().find(|rule| rule.name == *name).unwrap();
         for (index, (change, expected)) in rows.iter().enumerate() {
-            let mut seen = idle_cluster();
-            change(&mut seen);
-            let mut status = seen.status.clone();
-            let decided = text(rule.decide(&Facts::of(&seen), &mut status));
-            if decided != *expected {
-                wrong.push(format!("{name}, row {index}: {decided}, not {expected}"));
+            let mut observed = idle_cluster();
+            change(&mut observed);
+            let mut status = observed.status.clone();
+            let actual = decision_of(rule.decide(&Facts::of(&observed), &mut status));
+            if actual != *expected {
+                mismatches.push(format!("{name}, row {index}: {actual:?}, not {expected:?}"));
             }
         }
-        let decides = rows.iter().any(|(_, decision)| *decision != "-");
-        let yields = rows.iter().any(|(_, decision)| *decision == "-");
+
+        let decides = rows.iter().any(|(_, decision)| *decision != NO_DECISION);
+        let yields = rows.iter().any(|(_, decision)| *decision == NO_DECISION);
         assert!(decides && yields, "{name} has only one answer");
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 #[test]
-fn every_rule_has_a_table_and_a_name_of_its_own() {
+fn every_rule_has_table_and_unique_name() {
     let rules: Vec<&str> = RULES.iter().map(|rule| rule.name).collect();
-    let tables: Vec<&str> = TABLES.iter().map(|(name, _)| *name).collect();
+    let tables: Vec<&str> = TABLES.iter().map(|table| table.rule).collect();
     assert_eq!(rules, tables);
     let names: BTreeSet<&str> = rules.iter().copied().chain([AT_REST]).collect();
     assert_eq!(names.len(), rules.len() + 1);
@@ -1271,50 +1479,54 @@ fn every_rule_has_a_table_and_a_name_of_its_own() {
 /// If several rules would decide, the first one wins, and the plan has its name.
 #[test]
 fn the_first_rule_that_decides_wins() {
-    let won = |change: fn(&mut Observed)| {
-        let mut seen = idle_cluster();
-        change(&mut seen);
-        plan(&seen).rule
+    let winning_rule = |change: fn(&mut Observed)| {
+        let mut observed = idle_cluster();
+        change(&mut observed);
+        plan(&observed).rule
     };
-    assert_eq!(won(|_| {}), AT_REST);
-    let all: fn(&mut Observed) = |seen| {
-        seen.spec.replicas = 5;
-        change_spec(seen);
-        seen.peer_service = None;
+    assert_eq!(winning_rule(|_| {}), AT_REST);
+    let three_rules_apply: fn(&mut Observed) = |observed| {
+        observed.spec.replicas = 5;
+        outdate_all_members(observed);
+        observed.peer_service = None;
     };
-    assert_eq!(won(all), "MaintainSharedObjects");
-    let two: fn(&mut Observed) = |seen| {
-        seen.spec.replicas = 5;
-        seen.spec.update.paused = true;
-        change_spec(seen);
+    assert_eq!(winning_rule(three_rules_apply), "MaintainSharedObjects");
+    let update_is_paused: fn(&mut Observed) = |observed| {
+        observed.spec.replicas = 5;
+        observed.spec.update.paused = true;
+        outdate_all_members(observed);
     };
-    assert_eq!(won(two), "ScaleOut");
+    assert_eq!(winning_rule(update_is_paused), "ScaleOut");
 }
 
 /// An alarm that only a user can clear blocks no other rule, and stays reported.
 #[test]
-fn what_people_have_to_clear_stays_reported_while_others_decide() {
-    let mut seen = idle_cluster();
-    raise(&mut seen, AlarmKind::NoSpace);
-    seen.spec.repair.mode = RepairMode::Manual;
-    refuse(&mut seen, 1, DATA_LOST);
-    seen.replace.insert(1);
-    let (seen, step) = settled(seen);
+fn manual_alarm_stays_reported_during_repair() {
+    let mut observed = idle_cluster();
+    raise_alarm(&mut observed, AlarmKind::NoSpace);
+    observed.spec.repair.mode = RepairMode::Manual;
+    crash_member(&mut observed, 1, DATA_LOST);
+    observed.replace.insert(1);
+    let (observed, step) = plan_until_stable(observed);
     assert_eq!(step.name(), "UnserveSet");
-    let mut conditions = seen.status.conditions.iter();
     assert!(
-        conditions.any(|condition| condition.type_ == "Stalled" && condition.reason == "NoSpace")
+        observed
+            .status
+            .conditions
+            .iter()
+            .any(|condition| condition.type_ == "Stalled" && condition.reason == "NoSpace")
     );
 }
 
 /// A record that says `run` is what makes a member one of the cluster.
 #[test]
-fn the_tables_begin_with_a_cluster_at_rest() {
-    let seen = idle_cluster();
-    assert_eq!(plan(&seen).rule, AT_REST);
-    let said = seen
+fn tables_start_from_idle_cluster() {
+    let observed = idle_cluster();
+    assert_eq!(plan(&observed).rule, AT_REST);
+    let running = observed
         .members
         .values()
-        .filter_map(ObservedMember::bootstrap_record);
-    assert_eq!(said.filter(|said| said.action == Action::Run).count(), 3);
+        .filter_map(ObservedMember::bootstrap_record)
+        .filter(|record| record.action == Action::Run);
+    assert_eq!(running.count(), 3);
 }

@@ -11,117 +11,143 @@ use proptest::prelude::*;
 
 use crate::planner::{
     certificates,
-    picture::{Dice, make_healthy_with_update},
+    generate::{RandomBytes, make_healthy_with_update, record_tls_mode},
+    plan_until_stable,
 };
 
-fn picture(choices: Vec<u8>, more: Vec<u8>) -> Observed {
-    let mut seen = certificates::picture(choices, more.clone());
-    let dice = &mut Dice(more.into_iter().rev().collect::<Vec<_>>().into_iter());
-    (seen.deleting, seen.spec.paused, seen.spec.hibernated) = (false, false, false);
-    seen.foreign.clear();
-    seen.fenced.clear();
-    make_healthy_with_update(dice, &mut seen);
-    seen.status.operation = None;
-    (seen.names.secure, seen.names.accepts_tls_and_plaintext) = (dice.yes(), dice.yes());
-    seen.spec.tls.enabled = dice.pick(&[Some(true), Some(false), None]);
-    let stages = if seen.names.accepts_tls_and_plaintext {
+fn arbitrary_tls_change(bytes: Vec<u8>, pki_bytes: Vec<u8>) -> Observed {
+    let mut observed = certificates::arbitrary_tls_state(bytes, pki_bytes.clone());
+    let random = &mut RandomBytes::new(pki_bytes.into_iter().rev().collect());
+    (
+        observed.deleting,
+        observed.spec.paused,
+        observed.spec.hibernated,
+    ) = (false, false, false);
+    observed.foreign.clear();
+    observed.fenced.clear();
+    make_healthy_with_update(random, &mut observed);
+    observed.status.operation = None;
+
+    (
+        observed.names.secure,
+        observed.names.accepts_tls_and_plaintext,
+    ) = (random.coin_flip(), random.coin_flip());
+    observed.spec.tls.enabled = random.pick(&[Some(true), Some(false), None]);
+    let stages = if observed.names.accepts_tls_and_plaintext {
         [Some(TlsChange::Preparing), Some(TlsChange::ChangingOver)]
     } else {
         [Some(TlsChange::Finishing), None]
     };
-    seen.status.tls = dice.maybe(|dice| TlsStatus {
-        enabled: seen.names.secure,
-        change: dice.pick(&stages),
+    observed.status.tls = random.maybe(|random| TlsStatus {
+        enabled: observed.names.secure,
+        change: random.pick(&stages),
         ..TlsStatus::default()
     });
-    let own = seen.names.tls_mode();
-    seen.template.tls_mode = Some(own);
+
+    let desired_mode = observed.names.tls_mode();
+    observed.template.tls_mode = Some(desired_mode);
     // Mostly give all members the same mode: few random states would reach the later stages otherwise.
-    let (most, covers) = (dice.pick(&[own, TlsMode::Both]), TlsMode::ALL);
-    for member in seen.members.values_mut() {
+    let common_mode = random.pick(&[desired_mode, TlsMode::Both]);
+    let tls_modes = TlsMode::ALL;
+    for member in observed.members.values_mut() {
         let set = member.set.iter_mut().map(|set| &mut set.template);
         let pod = member.pod.iter_mut().map(|pod| &mut pod.template);
-        for made in set.chain(pod) {
-            let cover = if dice.rarely() {
-                dice.pick(&covers)
+        for template in set.chain(pod) {
+            let tls_mode = if random.rarely() {
+                random.pick(&tls_modes)
             } else {
-                most
+                common_mode
             };
-            *made = seen.template.clone();
-            made.tls_mode = Some(cover);
+            *template = observed.template.clone();
+            template.tls_mode = Some(tls_mode);
         }
     }
-    let names = seen.names.clone();
-    for line in seen.member_list.iter_mut().flatten() {
-        let number = names.member_number(&line.name).unwrap();
+
+    let names = observed.names.clone();
+    for entry in observed.member_list.iter_mut().flatten() {
+        let number = names.member_number(&entry.name).unwrap();
         let urls = [names.desired_peer_url(number), names.peer_url(number)];
-        line.peer_urls = vec![dice.pick(&urls)];
+        entry.peer_urls = vec![random.pick(&urls)];
     }
-    crate::planner::note_covers(&mut seen);
-    if dice.yes() {
-        seen.pki = certificates::in_order(&seen);
+
+    record_tls_mode(&mut observed);
+    if random.coin_flip() {
+        observed.pki = certificates::settled_pki(&observed);
     }
-    let word = dice.maybe(|dice| dice.pick(&["tls", "plain"]));
-    let word = word.map(|word| (CLIENTS_MOVED.to_owned(), word.to_owned()));
-    seen.annotations = word.into_iter().collect();
-    if let Some(tls_status) = &mut seen.status.tls {
-        let said = seen.annotations.get(CLIENTS_MOVED);
-        tls_status.clients_said = said.filter(|_| dice.rarely()).cloned();
+
+    let confirmation = random
+        .maybe(|random| random.pick(&["tls", "plain"]))
+        .map(|confirmation| (CLIENTS_MOVED.to_owned(), confirmation.to_owned()));
+    observed.annotations = confirmation.into_iter().collect();
+    if let Some(tls_status) = &mut observed.status.tls {
+        let annotation = observed.annotations.get(CLIENTS_MOVED);
+        tls_status.clients_said = annotation.filter(|_| random.rarely()).cloned();
     }
-    seen
+    observed
 }
 
 /// Checks the plan. Returns what it reached if it leads to a new stage or a new peer URL.
-fn check(seen: &Observed) -> Option<String> {
-    let facts = Facts::of(seen);
-    let planned = plan(seen);
-    let (names, tls_status) = (&seen.names, planned.status.tls.clone().unwrap());
-    let covers = || {
-        let members = seen.members.values();
-        members.flat_map(|member| {
-            let set = member.set.iter().map(|set| &set.template);
-            let made = set.chain(member.pod.iter().map(|pod| &pod.template));
-            made.map(|made| made.effective_tls_mode(names))
+fn check_tls_change(observed: &Observed) -> Option<String> {
+    let facts = Facts::of(observed);
+    let planned = plan(observed);
+    let names = &observed.names;
+    let tls_status = planned.status.tls.clone().unwrap();
+    let tls_modes = || {
+        observed.members.values().flat_map(|member| {
+            let template = member
+                .set
+                .iter()
+                .map(|set| &set.template)
+                .chain(member.pod.iter().map(|pod| &pod.template));
+            template.map(|template| template.effective_tls_mode(names))
         })
     };
+
     if tls_status.enabled != names.secure {
         assert!(
-            covers().all(|cover| cover == TlsMode::Both),
-            "not all take both"
+            tls_modes().all(|tls_mode| tls_mode == TlsMode::Both),
+            "a member does not accept both schemes"
         );
-        assert_eq!(seen.spec.tls.enabled, Some(tls_status.enabled));
-        let believed = |number: &i64| {
-            let shown = seen
+        assert_eq!(observed.spec.tls.enabled, Some(tls_status.enabled));
+        let has_loaded_certificates = |number: &i64| {
+            let presented = observed
                 .pki
                 .pods
                 .get(number)
                 .and_then(|pod| pod.presented.as_ref());
-            shown.is_some() && shown == seen.pki.expected_certificates(*number).as_ref()
+            presented.is_some() && presented == observed.pki.expected_certificates(*number).as_ref()
         };
-        assert!(!tls_status.enabled || seen.members.keys().all(believed));
-        return Some(format!("to {}", tls_status.enabled));
+        assert!(!tls_status.enabled || observed.members.keys().all(has_loaded_certificates));
+        return Some(format!("TLS enabled: {}", tls_status.enabled));
     }
-    let stage = seen.status.tls.as_ref().and_then(|tls| tls.change);
+
+    let stage = observed.status.tls.as_ref().and_then(|tls| tls.change);
     if names.accepts_tls_and_plaintext && tls_status.change == Some(TlsChange::Finishing) {
-        for line in seen.member_list.iter().flatten() {
-            let number = facts.member_number(line).unwrap();
-            assert_eq!(line.peer_urls, [names.desired_peer_url(number)]);
+        for entry in observed.member_list.iter().flatten() {
+            let number = facts.member_number(entry).unwrap();
+            assert_eq!(entry.peer_urls, [names.desired_peer_url(number)]);
         }
-        let word = if names.secure { "tls" } else { "plain" };
-        let said = seen.annotations.get(CLIENTS_MOVED);
-        let led = stage != Some(TlsChange::Preparing);
+        let confirmation = if names.secure { "tls" } else { "plain" };
+        let annotation = observed.annotations.get(CLIENTS_MOVED);
+        let were_clients_redirected = stage != Some(TlsChange::Preparing);
         assert!(
-            !led || said.map(String::as_str) == Some(word) && tls_status.clients_said.is_none(),
-            "clients are left outside"
+            !were_clients_redirected
+                || annotation.map(String::as_str) == Some(confirmation)
+                    && tls_status.clients_said.is_none(),
+            "clients have not confirmed the switch"
         );
         return Some("finishing".into());
     }
-    if planned.status != seen.status {
+
+    if planned.status != observed.status {
         return None;
     }
     match planned.step {
         Step::MoveMember { member, .. } => {
-            assert!(names.accepts_tls_and_plaintext, "{member} may not take it");
+            assert!(
+                names.accepts_tls_and_plaintext,
+                "{member} may not accept the new scheme"
+            );
             assert!(facts.all_voters_healthy());
             Some("moved".into())
         }
@@ -130,19 +156,26 @@ fn check(seen: &Observed) -> Option<String> {
 }
 
 #[test]
-fn pictures_lead_to_every_stage() {
+fn generated_states_reach_every_tls_stage() {
     use rand::{RngCore, SeedableRng};
-    let mut chance = rand::rngs::StdRng::seed_from_u64(1);
+    let mut rng = rand::rngs::StdRng::seed_from_u64(1);
     let mut reached = std::collections::BTreeSet::new();
-    let all = ["finishing", "moved", "to false", "to true"];
+    let stages = [
+        "finishing",
+        "moved",
+        "TLS enabled: false",
+        "TLS enabled: true",
+    ];
     for _ in 0..200_000 {
-        let (mut choices, mut more) = (vec![0; 320], vec![0; 160]);
-        chance.fill_bytes(&mut choices);
-        chance.fill_bytes(&mut more);
-        let (seen, _) = crate::planner::settled(picture(choices.clone(), more.clone()));
-        reached.extend(check(&seen));
-        reached.extend(check(&picture(choices, more)));
-        if all.iter().all(|stage| reached.contains(*stage)) {
+        let mut bytes = vec![0; 320];
+        let mut pki_bytes = vec![0; 160];
+        rng.fill_bytes(&mut bytes);
+        rng.fill_bytes(&mut pki_bytes);
+        let (observed, _) =
+            plan_until_stable(arbitrary_tls_change(bytes.clone(), pki_bytes.clone()));
+        reached.extend(check_tls_change(&observed));
+        reached.extend(check_tls_change(&arbitrary_tls_change(bytes, pki_bytes)));
+        if stages.iter().all(|stage| reached.contains(*stage)) {
             return;
         }
     }
@@ -157,13 +190,13 @@ proptest! {
     })]
 
     #[test]
-    fn whatever_is_seen_of_a_change_of_tls_the_promises_hold(
-        choices in prop::collection::vec(any::<u8>(), 0..320),
-        more in prop::collection::vec(any::<u8>(), 0..160),
+    fn tls_change_keeps_invariants_in_any_state(
+        bytes in prop::collection::vec(any::<u8>(), 0..320),
+        pki_bytes in prop::collection::vec(any::<u8>(), 0..160),
     ) {
-        let seen = picture(choices, more);
-        check(&seen);
-        let (settled, _) = crate::planner::settled(seen);
-        check(&settled);
+        let observed = arbitrary_tls_change(bytes, pki_bytes);
+        check_tls_change(&observed);
+        let (stable, _) = plan_until_stable(observed);
+        check_tls_change(&stable);
     }
 }

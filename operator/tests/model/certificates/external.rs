@@ -6,7 +6,6 @@ use std::{
 };
 
 use crds::{
-    EtcdClusterSpec,
     cluster::ClientSecrets,
     status::{Rotation, condition},
 };
@@ -24,37 +23,51 @@ use planner::{
 use serde_json::json;
 
 use crate::model::{
-    Do, End, NAME, PASSES, Run, moments, play, play_with_faults, replicas, runtime, some,
+    certificates::{
+        ONE_CA_EACH, TWO_CLIENT_CAS, create_tls_cluster, default_tls_spec, trusted_cas,
+    },
+    faults::{Faults, play_with_faults, sample_of},
+    scenario::{Action, Expect, SpecEdit},
+    simulation::{MAX_PASSES, Simulation, runtime, try_play},
     world::{
-        NAMESPACE, World,
-        certificates::{names, text},
+        NAMESPACE, TICK_SECONDS, World,
+        certificates::{DAYS_UNTIL_RENEWAL, certificate_names, secret_file},
     },
 };
 
-use super::{Change, made, secure};
-
 /// Stores an external Secret with a certificate for these hosts, and its CA.
-fn give(run: &Run, issuer: &Issuer, name: &str, hosts: &[&str]) {
-    give_for(run, issuer, name, hosts, LEAF_LIFE);
+fn provide_secret(sim: &Simulation, issuer: &Issuer, name: &str, hosts: &[&str]) {
+    provide_secret_valid_for(sim, issuer, name, hosts, LEAF_LIFE);
 }
 
-/// Like [`give`], with a certificate of this lifetime.
-fn give_for(run: &Run, issuer: &Issuer, name: &str, hosts: &[&str], life: SignedDuration) {
-    store(&mut run.world.lock(), issuer, name, hosts, life);
+/// Like [`provide_secret`], with a certificate of this lifetime.
+fn provide_secret_valid_for(
+    sim: &Simulation,
+    issuer: &Issuer,
+    name: &str,
+    hosts: &[&str],
+    lifetime: SignedDuration,
+) {
+    store_secret(&mut sim.world.lock(), issuer, name, hosts, lifetime);
 }
 
-fn store(world: &mut World, issuer: &Issuer, name: &str, hosts: &[&str], life: SignedDuration) {
+fn store_secret(
+    world: &mut World,
+    issuer: &Issuer,
+    name: &str,
+    hosts: &[&str],
+    lifetime: SignedDuration,
+) {
     let now = Timestamp::now();
     let hosts = hosts.iter().map(|&host| host.to_owned()).collect();
-    let minted = issue::sign(issuer, "root", &hosts, Use::Member, now, life);
-    let minted = minted.unwrap();
-    let files = [
-        ("tls.crt", minted.certificate),
-        ("tls.key", minted.key),
+    let issued = issue::sign(issuer, "root", &hosts, Use::Member, now, lifetime).unwrap();
+    let data: BTreeMap<&str, ByteString> = [
+        ("tls.crt", issued.certificate),
+        ("tls.key", issued.key),
         ("ca.crt", issuer.certificate.pem()),
-    ];
-    let files = files.map(|(file, text)| (file, ByteString(text.into_bytes())));
-    let data: BTreeMap<&str, ByteString> = files.into();
+    ]
+    .map(|(file, text)| (file, ByteString(text.into_bytes())))
+    .into();
     let secret = json!({ "metadata": { "name": name }, "data": data });
     if world.store.get("secrets", NAMESPACE, name).is_none() {
         world.store.create("secrets", NAMESPACE, secret);
@@ -68,58 +81,76 @@ fn store(world: &mut World, issuer: &Issuer, name: &str, hosts: &[&str], life: S
 /// The host names that peers and clients use.
 const HOSTS: [&str; 2] = ["*.db-peer.prod.svc", "db-client.prod.svc"];
 
-fn tls_ready(run: &Run) -> (String, String) {
-    let condition = run.world.lock().condition(condition::TLS_READY);
+/// The status and the reason of the condition TLSReady.
+fn tls_ready_condition(sim: &Simulation) -> (String, String) {
+    let condition = sim.world.lock().condition(condition::TLS_READY);
     (condition.status, condition.reason)
 }
 
 #[test]
-fn external_certificates_are_validated_before_members_get_them() {
-    let issuer = issuer();
-    let mut spec = secure(3);
-    spec.tls.client.secret_ref = Some(given());
+fn invalid_external_certificates_reach_no_member() {
+    let issuer = new_ca();
+    let mut spec = default_tls_spec(3);
+    spec.tls.client.secret_ref = Some(one_secret());
     let peers = LocalObjectReference {
-        name: "given-peer".into(),
+        name: "external-peer".into(),
     };
     spec.tls.peer.secret_ref = Some(peers);
+
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        let play = async |run: &mut Run, what: Do, end: End| {
-            run.live(&vec![(what, end)]).await;
+        let mut sim = Simulation::new(plan);
+        let step = async |sim: &mut Simulation, action: Action, expected: Expect| {
+            sim.play(&vec![(action, expected)]).await;
         };
-        play(&mut run, Do::Create(spec), End::Any).await;
-        play(&mut run, Do::Passes(20), End::Any).await;
-        assert_eq!(tls_ready(&run), ("False".into(), "SecretMissing".into()));
-        give(&run, &issuer, "given-peer", &HOSTS);
-        give(&run, &issuer, "given", &["*.db-peer.test.svc"]);
-        play(&mut run, Do::Passes(20), End::Any).await;
-        assert_eq!(tls_ready(&run), ("False".into(), "SANMismatch".into()));
-        assert!(run.world.lock().store.all("pods").is_empty());
-        give(&run, &issuer, "given", &HOSTS);
-        play(&mut run, Do::Passes(20), End::Ready).await;
-        assert_eq!(tls_ready(&run), ("True".into(), "CertificatesInUse".into()));
+        step(&mut sim, Action::CreateCluster(spec), Expect::Anything).await;
+        step(&mut sim, Action::Reconcile(20), Expect::Anything).await;
+        assert_eq!(
+            tls_ready_condition(&sim),
+            ("False".into(), "SecretMissing".into())
+        );
+
+        provide_secret(&sim, &issuer, "external-peer", &HOSTS);
+        provide_secret(&sim, &issuer, "external", &["*.db-peer.test.svc"]);
+        step(&mut sim, Action::Reconcile(20), Expect::Anything).await;
+        assert_eq!(
+            tls_ready_condition(&sim),
+            ("False".into(), "SANMismatch".into())
+        );
+        assert!(sim.world.lock().store.all("pods").is_empty());
+
+        provide_secret(&sim, &issuer, "external", &HOSTS);
+        step(&mut sim, Action::Reconcile(20), Expect::Ready).await;
+        assert_eq!(
+            tls_ready_condition(&sim),
+            ("True".into(), "CertificatesInUse".into())
+        );
+
         // A renewed certificate that matches no member is not distributed.
-        give(&run, &issuer, "given", &["db-client.prod.svc"]);
-        play(&mut run, Do::Passes(20), End::Ready).await;
-        assert_eq!(tls_ready(&run), ("False".into(), "SANMismatch".into()));
+        provide_secret(&sim, &issuer, "external", &["db-client.prod.svc"]);
+        step(&mut sim, Action::Reconcile(20), Expect::Ready).await;
+        assert_eq!(
+            tls_ready_condition(&sim),
+            ("False".into(), "SANMismatch".into())
+        );
+
         // Switch the running cluster back to the operator's CAs.
-        run.world.lock().books.allowed += 2;
-        let own: fn(&mut EtcdClusterSpec) = |spec| {
-            spec.tls.client.secret_ref = None;
-            spec.tls.peer.secret_ref = None;
-        };
-        play(&mut run, Do::Spec(own), End::Any).await;
-        play(&mut run, Do::Passes(200), End::Ready).await;
-        assert_eq!(tls_ready(&run).0, "True");
+        sim.world.lock().ca_ledger.extra_cas_allowed += 2;
+        step(
+            &mut sim,
+            Action::EditSpec(USE_OPERATOR_CAS),
+            Expect::Anything,
+        )
+        .await;
+        step(&mut sim, Action::Reconcile(200), Expect::Ready).await;
+        assert_eq!(tls_ready_condition(&sim).0, "True");
     });
 }
 
 /// Replaces the CA bundle in an external Secret. `None` deletes the Secret.
-fn trust(run: &Run, name: &str, pem: Option<&str>) {
-    let mut world = run.world.lock();
+fn set_ca_bundle(sim: &Simulation, name: &str, pem: Option<&str>) {
+    let mut world = sim.world.lock();
     let Some(pem) = pem else {
-        let key = ("secrets".to_owned(), NAMESPACE.to_owned(), name.to_owned());
-        world.store.objects.remove(&key);
+        world.store.remove("secrets", name);
         return;
     };
     let file = json!(ByteString(pem.as_bytes().to_vec()));
@@ -128,22 +159,22 @@ fn trust(run: &Run, name: &str, pem: Option<&str>) {
     });
 }
 
-fn issuer() -> Issuer {
-    let minted = issue::authority(Side::Client, Timestamp::now()).unwrap();
-    Issuer::read(&minted.certificate, &minted.key).unwrap()
+fn new_ca() -> Issuer {
+    let issued = issue::authority(Side::Client, Timestamp::now()).unwrap();
+    Issuer::read(&issued.certificate, &issued.key).unwrap()
 }
 
-/// Takes all client certificates from the Secret `given`.
-fn given() -> ClientSecrets {
+/// Takes all client certificates from the Secret `external`.
+fn one_secret() -> ClientSecrets {
     ClientSecrets {
-        server: "given".into(),
-        trusted_ca: "given".into(),
-        operator_client: "given".into(),
+        server: "external".into(),
+        trusted_ca: "external".into(),
+        operator_client: "external".into(),
     }
 }
 
 /// Takes them from three Secrets, which can change separately.
-fn apart() -> ClientSecrets {
+fn separate_secrets() -> ClientSecrets {
     ClientSecrets {
         server: "server".into(),
         trusted_ca: "ca".into(),
@@ -153,300 +184,364 @@ fn apart() -> ClientSecrets {
 
 /// An external issuer may write the new CA before its certificates, or an empty bundle.
 #[test]
-fn an_external_ca_that_signed_nothing_in_use_reaches_no_member() {
-    let (first, second) = (issuer(), issuer());
-    let mut spec = secure(3);
-    spec.tls.client.secret_ref = Some(apart());
+fn unrelated_external_ca_reaches_no_member() {
+    let first_ca = new_ca();
+    let second_ca = new_ca();
+    let mut spec = default_tls_spec(3);
+    spec.tls.client.secret_ref = Some(separate_secrets());
     spec.tls.peer.secret_ref = Some(LocalObjectReference {
         name: "peer".into(),
     });
-    let new = second.certificate.pem();
+    let second_pem = second_ca.certificate.pem();
+
     runtime().block_on(async {
-        let mut run = Run::new(plan);
+        let mut sim = Simulation::new(plan);
         for name in ["server", "ca", "root", "peer"] {
-            give(&run, &first, name, &HOSTS);
+            provide_secret(&sim, &first_ca, name, &HOSTS);
         }
-        let play = async |run: &mut Run, what: Do| {
-            run.live(&vec![(what, End::Ready)]).await;
+        let step = async |sim: &mut Simulation, action: Action| {
+            sim.play(&vec![(action, Expect::Ready)]).await;
         };
-        let believed = |run: &Run| -> Vec<String> {
-            let world = run.world.lock();
-            let map: ConfigMap = world.read("configmaps", "db-trust").unwrap();
-            map.data.unwrap().into_values().collect()
+        let bundles = |sim: &Simulation| -> Vec<String> {
+            let world = sim.world.lock();
+            let config_map: ConfigMap = world.read("configmaps", "db-trust").unwrap();
+            config_map.data.unwrap().into_values().collect()
         };
-        play(&mut run, Do::Create(spec)).await;
-        let before = believed(&run);
+
+        step(&mut sim, Action::CreateCluster(spec)).await;
+        let before = bundles(&sim);
         for (pem, reason) in [
-            (Some(new.as_str()), "CertificateUnusable"),
+            (Some(second_pem.as_str()), "CertificateUnusable"),
             (Some(""), "CertificateUnusable"),
             (None, "SecretMissing"),
         ] {
             for name in ["ca", "peer"] {
-                trust(&run, name, pem);
-                play(&mut run, Do::Passes(20)).await;
-                assert_eq!(tls_ready(&run), ("False".into(), reason.into()));
+                set_ca_bundle(&sim, name, pem);
+                step(&mut sim, Action::Reconcile(20)).await;
+                assert_eq!(tls_ready_condition(&sim), ("False".into(), reason.into()));
+
                 // A restarted member gets the same files as the others.
-                let again = vec![
-                    (Do::DeletePod("db-1-0"), End::Any),
-                    (Do::Passes(20), End::Any),
+                let restart = vec![
+                    (Action::DeletePod("db-1-0"), Expect::Anything),
+                    (Action::Reconcile(20), Expect::Anything),
                 ];
-                run.live(&again).await;
-                let status = run.world.lock().cluster(NAME).unwrap().status.unwrap();
+                sim.play(&restart).await;
+                let status = sim.status();
                 assert_eq!(status.ready.unwrap(), "3/3");
-                assert_eq!(believed(&run), before);
-                give(&run, &first, name, &HOSTS);
-                play(&mut run, Do::Passes(20)).await;
-                assert_eq!(tls_ready(&run).0, "True");
+                assert_eq!(bundles(&sim), before);
+                provide_secret(&sim, &first_ca, name, &HOSTS);
+                step(&mut sim, Action::Reconcile(20)).await;
+                assert_eq!(tls_ready_condition(&sim).0, "True");
             }
         }
+
         // With these certificates members would accept each other, but not the operator.
         for name in ["server", "ca", "peer"] {
-            give(&run, &second, name, &HOSTS);
+            provide_secret(&sim, &second_ca, name, &HOSTS);
         }
-        play(&mut run, Do::Passes(20)).await;
+        step(&mut sim, Action::Reconcile(20)).await;
         let reason = "CertificateUnusable".to_owned();
-        assert_eq!(tls_ready(&run), ("False".into(), reason));
-        give(&run, &second, "root", &HOSTS);
-        play(&mut run, Do::Passes(60)).await;
-        assert_eq!(tls_ready(&run), ("True".into(), "CARotation".into()));
+        assert_eq!(tls_ready_condition(&sim), ("False".into(), reason));
+
+        provide_secret(&sim, &second_ca, "root", &HOSTS);
+        step(&mut sim, Action::Reconcile(60)).await;
+        assert_eq!(
+            tls_ready_condition(&sim),
+            ("True".into(), "CARotation".into())
+        );
+
         // Applications may still have certificates of the old CA.
-        let both = first.certificate.pem() + &new;
-        assert_eq!(believed(&run), [both, new.clone()]);
-        run.world.lock().tick += 7 * 24 * 3600 / 5;
-        play(&mut run, Do::Passes(20)).await;
-        assert_eq!(tls_ready(&run), ("True".into(), "CertificatesInUse".into()));
-        assert_eq!(believed(&run), [new.clone(), new]);
+        let both_pems = first_ca.certificate.pem() + &second_pem;
+        assert_eq!(bundles(&sim), [both_pems, second_pem.clone()]);
+        sim.world.lock().skip_days(7);
+        step(&mut sim, Action::Reconcile(20)).await;
+        assert_eq!(
+            tls_ready_condition(&sim),
+            ("True".into(), "CertificatesInUse".into())
+        );
+        assert_eq!(bundles(&sim), [second_pem.clone(), second_pem]);
     });
 }
 
 /// An external issuer renews certificates one by one, and the operator's may be weeks ahead of the others.
 #[test]
-fn members_are_looked_after_while_only_the_operator_has_a_new_certificate() {
-    let (first, second) = (issuer(), issuer());
-    let mut spec = secure(3);
-    spec.tls.client.secret_ref = Some(apart());
+fn early_operator_certificate_keeps_members_reachable() {
+    let first_ca = new_ca();
+    let second_ca = new_ca();
+    let mut spec = default_tls_spec(3);
+    spec.tls.client.secret_ref = Some(separate_secrets());
+
     runtime().block_on(async {
-        let mut run = Run::new(plan);
+        let mut sim = Simulation::new(plan);
         for name in ["server", "ca", "root"] {
-            give(&run, &first, name, &HOSTS);
+            provide_secret(&sim, &first_ca, name, &HOSTS);
         }
-        run.live(&vec![(Do::Create(spec), End::Ready)]).await;
-        let others: fn(&mut World) = |world| {
-            store(world, &EXTERNAL_CA, "root", &HOSTS, LEAF_LIFE);
+        sim.play(&vec![(Action::CreateCluster(spec), Expect::Ready)])
+            .await;
+
+        let renew_with_other_ca: fn(&mut World) = |world| {
+            store_secret(world, &EXTERNAL_CA, "root", &HOSTS, LEAF_LIFE);
         };
         for (change, reason) in [
-            (Do::Hand(others), "CertificateUnusable"),
-            (Do::DeleteSecret("root"), "SecretMissing"),
+            (Action::Mutate(renew_with_other_ca), "CertificateUnusable"),
+            (Action::DeleteSecret("root"), "SecretMissing"),
         ] {
-            run.live(&vec![
-                (change, End::Any),
-                (Do::DeletePod("db-1-0"), End::Any),
-                (Do::Passes(40), End::Ready),
+            sim.play(&vec![
+                (change, Expect::Anything),
+                (Action::DeletePod("db-1-0"), Expect::Anything),
+                (Action::Reconcile(40), Expect::Ready),
             ])
             .await;
-            assert_eq!(tls_ready(&run), ("False".into(), reason.into()));
+            assert_eq!(tls_ready_condition(&sim), ("False".into(), reason.into()));
         }
+
         for name in ["root", "server", "ca"] {
-            give(&run, &second, name, &HOSTS);
+            provide_secret(&sim, &second_ca, name, &HOSTS);
         }
-        run.live(&vec![(Do::Passes(60), End::Ready)]).await;
-        assert_eq!(tls_ready(&run).0, "True");
-        let kept = |run: &Run| -> Option<Secret> {
-            let world = run.world.lock();
+        sim.play(&vec![(Action::Reconcile(60), Expect::Ready)])
+            .await;
+        assert_eq!(tls_ready_condition(&sim).0, "True");
+        let saved_secret = |sim: &Simulation| -> Option<Secret> {
+            let world = sim.world.lock();
             world.read("secrets", "db-operator-tls")
         };
-        let shown = Certificate::read(&text(&kept(&run).unwrap(), "tls.crt"));
-        assert_eq!(shown[0].issuer, second.certificate.name);
+        let saved = Certificate::read(&secret_file(&saved_secret(&sim).unwrap(), "tls.crt"));
+        assert_eq!(saved[0].issuer, second_ca.certificate.name);
+
         // With the cluster's own CA the saved certificate is not needed. Its bundle includes both external CAs.
-        run.world.lock().books.allowed += 2;
-        run.live(&vec![
-            (Do::Spec(OWN), End::Any),
-            (Do::Passes(200), End::Ready),
+        sim.world.lock().ca_ledger.extra_cas_allowed += 2;
+        sim.play(&vec![
+            (Action::EditSpec(USE_OPERATOR_CAS), Expect::Anything),
+            (Action::Reconcile(200), Expect::Ready),
         ])
         .await;
-        assert!(kept(&run).is_none());
+        assert!(saved_secret(&sim).is_none());
     });
 }
 
 /// A problem with the certificates of one side must not let those of the other side expire.
 #[test]
-fn peer_certificates_are_renewed_while_external_client_certificates_are_invalid() {
-    let (issuer, names) = (issuer(), HOSTS);
-    let mut spec = secure(3);
-    spec.tls.client.secret_ref = Some(given());
+fn invalid_client_certificates_block_no_peer_renewal() {
+    let issuer = new_ca();
+    let mut spec = default_tls_spec(3);
+    spec.tls.client.secret_ref = Some(one_secret());
+
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        give(&run, &issuer, "given", &names);
-        run.play(&vec![(Do::Create(spec), End::Ready)])
-            .await
-            .unwrap_or_else(|story| panic!("{story}"));
-        let shown = |run: &Run, side: Side| -> Vec<Certificate> {
-            let world = run.world.lock();
-            let files = world.lives.values().map(|life| life.files.as_ref());
-            files
-                .map(|files| files.unwrap().leaves[&side].clone())
+        let mut sim = Simulation::new(plan);
+        provide_secret(&sim, &issuer, "external", &HOSTS);
+        sim.play(&vec![(Action::CreateCluster(spec), Expect::Ready)])
+            .await;
+        let presented = |sim: &Simulation, side: Side| -> Vec<Certificate> {
+            let world = sim.world.lock();
+            let mounted = world
+                .processes
+                .values()
+                .map(|life| life.certificates.as_ref());
+            mounted
+                .map(|mounted| mounted.unwrap().leaves[&side].clone())
                 .collect()
         };
-        let before = shown(&run, Side::Client);
-        give(&run, &issuer, "given", &["db-client.prod.svc"]);
-        run.world.lock().tick += 61 * 24 * 3600 / 5;
-        run.play(&vec![(Do::Passes(100), End::Ready)])
-            .await
-            .unwrap_or_else(|story| panic!("{story}"));
-        assert_eq!(tls_ready(&run), ("False".into(), "SANMismatch".into()));
-        assert_eq!(shown(&run, Side::Client), before);
-        let now = run.world.lock().now();
-        let mut peers = shown(&run, Side::Peer).into_iter();
-        assert!(peers.all(|leaf| leaf.renewal_time() > now));
+
+        let before = presented(&sim, Side::Client);
+        provide_secret(&sim, &issuer, "external", &["db-client.prod.svc"]);
+        sim.world.lock().skip_days(DAYS_UNTIL_RENEWAL);
+        sim.play(&vec![(Action::Reconcile(100), Expect::Ready)])
+            .await;
+
+        assert_eq!(
+            tls_ready_condition(&sim),
+            ("False".into(), "SANMismatch".into())
+        );
+        assert_eq!(presented(&sim, Side::Client), before);
+        let now = sim.world.lock().now();
+        assert!(
+            presented(&sim, Side::Peer)
+                .into_iter()
+                .all(|leaf| leaf.renewal_time() > now)
+        );
     });
 }
 
-static EXTERNAL_CA: LazyLock<Issuer> = LazyLock::new(issuer);
-const USE_EXTERNAL: Change = |spec| {
-    spec.tls.client.secret_ref = Some(given());
+static EXTERNAL_CA: LazyLock<Issuer> = LazyLock::new(new_ca);
+const USE_EXTERNAL: SpecEdit = |spec| {
+    spec.tls.client.secret_ref = Some(one_secret());
     spec.tls.peer.secret_ref = Some(LocalObjectReference {
-        name: "given".into(),
+        name: "external".into(),
     });
 };
-const OWN: Change = |spec| {
+const USE_OPERATOR_CAS: SpecEdit = |spec| {
     spec.tls.client.secret_ref = None;
     spec.tls.peer.secret_ref = None;
 };
 /// Stores external certificates. Also allows two more CAs for each side: switching back needs one, and so does each
 /// revert.
-const GIVE: Do = Do::Hand(|world| {
-    world.books.allowed += 2;
-    store(world, &EXTERNAL_CA, "given", &HOSTS, LEAF_LIFE);
+const PROVIDE_CERTIFICATES: Action = Action::Mutate(|world| {
+    world.ca_ledger.extra_cas_allowed += 2;
+    store_secret(world, &EXTERNAL_CA, "external", &HOSTS, LEAF_LIFE);
 });
 
 /// After a change of the CA, returns how many seconds clients knew the new CA before members presented its
 /// certificates.
-async fn seconds_of_notice(run: &mut Run) -> u64 {
-    let shown = |world: &World| -> BTreeSet<String> {
-        let files = world.lives.values().filter_map(|life| life.files.as_ref());
-        files
-            .map(|files| files.leaves[&Side::Client].issuer.clone())
+async fn seconds_of_notice(sim: &mut Simulation) -> u64 {
+    let presented_cas = |world: &World| -> BTreeSet<String> {
+        let mounted = world
+            .processes
+            .values()
+            .filter_map(|life| life.certificates.as_ref());
+        mounted
+            .map(|mounted| mounted.leaves[&Side::Client].issuer.clone())
             .collect()
     };
-    let before = shown(&run.world.lock());
-    let mut known = BTreeMap::new();
-    for _ in 0..PASSES {
-        run.pass().await;
-        let world = run.world.lock();
-        assert!(world.broken.is_empty(), "{:?}", world.broken);
-        let clients: Option<Secret> = world.read("secrets", "db-client-tls");
+    let before = presented_cas(&sim.world.lock());
+    let mut known_since = BTreeMap::new();
+    for _ in 0..MAX_PASSES {
+        sim.reconcile().await;
+        let world = sim.world.lock();
+        assert!(world.violations.is_empty(), "{:?}", world.violations);
+        let client_secret: Option<Secret> = world.read("secrets", "db-client-tls");
         let trust: ConfigMap = world.read("configmaps", "db-trust").unwrap();
-        let believed = match clients {
-            Some(clients) => text(&clients, "ca.crt"),
+        let client_bundle = match client_secret {
+            Some(client_secret) => secret_file(&client_secret, "ca.crt"),
             None => trust.data.unwrap()[Side::Client.bundle_file()].clone(),
         };
-        for name in names(&believed) {
-            known.entry(name).or_insert(world.tick);
+        for name in certificate_names(&client_bundle) {
+            known_since.entry(name).or_insert(world.tick);
         }
-        if let Some(new) = shown(&world).difference(&before).next() {
-            return (world.tick - known[new]) * 5;
+        if let Some(new_issuer) = presented_cas(&world).difference(&before).next() {
+            return (world.tick - known_since[new_issuer]) * TICK_SECONDS.unsigned_abs();
         }
     }
-    panic!("{}", run.story("members show what they did"));
+    panic!(
+        "{}",
+        sim.failure_report("members still present the old certificates")
+    );
 }
 
 /// Clients that mount the client Secret get the new CA early enough to switch.
 #[test]
-fn switching_to_external_certificates_and_back_locks_out_no_client() {
-    let rotation = |run: &Run| {
-        let status = run.world.lock().cluster(NAME).unwrap().status.unwrap();
+fn switching_certificate_source_locks_out_no_client() {
+    let rotation = |sim: &Simulation| {
+        let status = sim.status();
         status.tls.unwrap().client_ca.unwrap().rotation
     };
-    let secret = |run: &Run, name: &str| {
-        let world = run.world.lock();
+    let has_secret = |sim: &Simulation, name: &str| {
+        let world = sim.world.lock();
         world.store.get("secrets", NAMESPACE, name).is_some()
     };
+
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        run.live(&vec![made(3), (GIVE, End::Any)]).await;
-        run.act(&Do::Spec(USE_EXTERNAL));
-        assert!(seconds_of_notice(&mut run).await >= 300);
-        run.live(&vec![(Do::Passes(100), End::Ready)]).await;
-        assert_eq!(tls_ready(&run), ("True".into(), "CARotation".into()));
-        assert_eq!(rotation(&run), Some(Rotation::Retiring));
-        let believed = |run: &Run| {
-            let world = run.world.lock();
-            let map: ConfigMap = world.read("configmaps", "db-trust").unwrap();
-            let data = map.data.unwrap();
-            Side::ALL.map(|side| names(&data[side.bundle_file()]).len())
-        };
-        assert_eq!(believed(&run), [2, 1]);
-        assert!(secret(&run, "db-client-tls"));
+        let mut sim = Simulation::new(plan);
+        sim.play(&vec![
+            create_tls_cluster(3),
+            (PROVIDE_CERTIFICATES, Expect::Anything),
+        ])
+        .await;
+        sim.apply(&Action::EditSpec(USE_EXTERNAL));
+        assert!(seconds_of_notice(&mut sim).await >= 300);
+        sim.play(&vec![(Action::Reconcile(100), Expect::Ready)])
+            .await;
+        assert_eq!(
+            tls_ready_condition(&sim),
+            ("True".into(), "CARotation".into())
+        );
+        assert_eq!(rotation(&sim), Some(Rotation::Retiring));
+        assert_eq!(trusted_cas(&sim), TWO_CLIENT_CAS);
+        assert!(has_secret(&sim, "db-client-tls"));
+
         // The old CAs are kept until the grace period ends.
-        run.world.lock().tick += 7 * 24 * 3600 / 5;
-        run.live(&vec![(Do::Passes(40), End::Ready)]).await;
-        assert_eq!(tls_ready(&run), ("True".into(), "CertificatesInUse".into()));
-        assert_eq!(believed(&run), [1, 1]);
-        let left = ["db-client-tls", "db-client-ca", "db-peer-ca"];
-        assert!(left.iter().all(|name| !secret(&run, name)));
-        run.act(&Do::Spec(OWN));
-        assert!(seconds_of_notice(&mut run).await >= 300);
-        run.live(&vec![(Do::Passes(100), End::Ready)]).await;
-        assert_eq!(believed(&run), [2, 1]);
-        assert!(secret(&run, "db-client-tls"));
+        sim.world.lock().skip_days(7);
+        sim.play(&vec![(Action::Reconcile(40), Expect::Ready)])
+            .await;
+        assert_eq!(
+            tls_ready_condition(&sim),
+            ("True".into(), "CertificatesInUse".into())
+        );
+        assert_eq!(trusted_cas(&sim), ONE_CA_EACH);
+        let obsolete = ["db-client-tls", "db-client-ca", "db-peer-ca"];
+        assert!(obsolete.iter().all(|name| !has_secret(&sim, name)));
+
+        // Switch back to the operator's CAs.
+        sim.apply(&Action::EditSpec(USE_OPERATOR_CAS));
+        assert!(seconds_of_notice(&mut sim).await >= 300);
+        sim.play(&vec![(Action::Reconcile(100), Expect::Ready)])
+            .await;
+        assert_eq!(trusted_cas(&sim), TWO_CLIENT_CAS);
+        assert!(has_secret(&sim, "db-client-tls"));
     });
+
     let scenario = vec![
-        made(3),
-        (GIVE, End::Ready),
-        (Do::Spec(USE_EXTERNAL), End::Any),
-        (Do::Passes(140), End::Ready),
-        (Do::Spec(OWN), End::Any),
-        (Do::Passes(200), End::Ready),
+        create_tls_cluster(3),
+        (PROVIDE_CERTIFICATES, Expect::Ready),
+        (Action::EditSpec(USE_EXTERNAL), Expect::Anything),
+        (Action::Reconcile(140), Expect::Ready),
+        (Action::EditSpec(USE_OPERATOR_CAS), Expect::Anything),
+        (Action::Reconcile(200), Expect::Ready),
     ];
-    play_with_faults("external certificates", &scenario, some(2));
+    play_with_faults(
+        "external certificates",
+        &scenario,
+        Faults::sparse_from_step(2),
+    );
 }
 
 /// Members trust only their current CA. The operator still reaches them, and renews their certificates.
 #[test]
-fn a_running_cluster_is_managed_while_external_certificates_are_missing() {
+fn missing_external_certificates_block_no_management() {
     let scenario = vec![
-        made(3),
-        (Do::Spec(USE_EXTERNAL), End::Any),
-        (Do::Passes(20), End::Ready),
-        (Do::DeletePod("db-1-0"), End::Any),
-        (Do::Passes(20), End::Ready),
-        (Do::Hand(|world| world.tick += 61 * 24 * 3600 / 5), End::Any),
-        (Do::Passes(100), End::Ready),
+        create_tls_cluster(3),
+        (Action::EditSpec(USE_EXTERNAL), Expect::Anything),
+        (Action::Reconcile(20), Expect::Ready),
+        (Action::DeletePod("db-1-0"), Expect::Anything),
+        (Action::Reconcile(20), Expect::Ready),
+        (
+            Action::Mutate(|world| world.skip_days(DAYS_UNTIL_RENEWAL)),
+            Expect::Anything,
+        ),
+        (Action::Reconcile(100), Expect::Ready),
     ];
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        run.live(&scenario).await;
-        assert_eq!(tls_ready(&run), ("False".into(), "SecretMissing".into()));
-        let now = run.world.lock().now();
-        let first = run.world.lock().cluster(NAME).unwrap().status.unwrap();
-        let first = first.tls.unwrap().not_after.unwrap().0;
-        assert!(first.duration_since(now) > SignedDuration::from_hours(60 * 24));
-        run.live(&vec![(GIVE, End::Any), (Do::Passes(140), End::Ready)])
-            .await;
-        assert_eq!(tls_ready(&run), ("True".into(), "CARotation".into()));
+        let mut sim = Simulation::new(plan);
+        sim.play(&scenario).await;
+        assert_eq!(
+            tls_ready_condition(&sim),
+            ("False".into(), "SecretMissing".into())
+        );
+        let now = sim.world.lock().now();
+        let first_expiry = sim.status().tls.unwrap().not_after.unwrap().0;
+        assert!(first_expiry.duration_since(now) > SignedDuration::from_hours(60 * 24));
+        sim.play(&vec![
+            (PROVIDE_CERTIFICATES, Expect::Anything),
+            (Action::Reconcile(140), Expect::Ready),
+        ])
+        .await;
+        assert_eq!(
+            tls_ready_condition(&sim),
+            ("True".into(), "CARotation".into())
+        );
     });
 }
 
 /// Members trust each other throughout.
 #[test]
-fn a_switch_to_external_certificates_can_be_reverted_at_any_moment() {
-    for passes in moments(130, 11) {
+fn switch_to_external_certificates_is_revertible() {
+    for passes in sample_of((1..130).step_by(11)) {
         let scenario = vec![
-            made(3),
-            (GIVE, End::Ready),
-            (Do::Spec(USE_EXTERNAL), End::Any),
-            (Do::Passes(passes), End::Any),
-            (Do::Spec(OWN), End::Any),
-            (Do::Passes(200), End::Ready),
+            create_tls_cluster(3),
+            (PROVIDE_CERTIFICATES, Expect::Ready),
+            (Action::EditSpec(USE_EXTERNAL), Expect::Anything),
+            (Action::Reconcile(passes), Expect::Anything),
+            (Action::EditSpec(USE_OPERATOR_CAS), Expect::Anything),
+            (Action::Reconcile(200), Expect::Ready),
         ];
-        play(&scenario, plan).unwrap_or_else(|story| panic!("after {passes} passes: {story}"));
+        try_play(&scenario, plan)
+            .unwrap_or_else(|report| panic!("after {passes} passes: {report}"));
     }
 }
 
 /// The members' certificates are valid for the endpoints in the status, and missing host names are reported.
 #[test]
-fn endpoints_are_those_that_an_external_certificate_covers() {
-    let long = [
+fn endpoints_follow_external_certificate_names() {
+    let all_hosts = [
         "*.db-peer.prod.svc",
         "*.db-peer.prod.svc.cluster.local",
         "db-client.prod.svc",
@@ -454,26 +549,21 @@ fn endpoints_are_those_that_an_external_certificate_covers() {
         "etcd.example.com",
         "10.0.0.9",
     ];
-    let mut spec = secure(3);
+    let mut spec = default_tls_spec(3);
     USE_EXTERNAL(&mut spec);
-    let more: Change = |spec| {
+    let add_extra_sans: SpecEdit = |spec| {
         spec.tls.client.extra_sans = vec!["etcd.example.com".into(), "10.0.0.9".into()];
     };
+
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        let endpoints = |run: &Run| {
-            run.world
-                .lock()
-                .cluster(NAME)
-                .unwrap()
-                .status
-                .unwrap()
-                .endpoints
-        };
-        give(&run, &EXTERNAL_CA, "given", &HOSTS);
-        run.live(&vec![(Do::Create(spec), End::Ready)]).await;
+        let mut sim = Simulation::new(plan);
+        let endpoints = |sim: &Simulation| sim.status().endpoints;
+
+        provide_secret(&sim, &EXTERNAL_CA, "external", &HOSTS);
+        sim.play(&vec![(Action::CreateCluster(spec), Expect::Ready)])
+            .await;
         assert_eq!(
-            endpoints(&run),
+            endpoints(&sim),
             [
                 "https://db-client.prod.svc:2379",
                 "https://db-0-0.db-peer.prod.svc:2379",
@@ -481,16 +571,24 @@ fn endpoints_are_those_that_an_external_certificate_covers() {
                 "https://db-2-0.db-peer.prod.svc:2379",
             ]
         );
-        assert_eq!(tls_ready(&run).0, "True");
-        run.live(&vec![(Do::Spec(more), End::Ready)]).await;
-        assert_eq!(tls_ready(&run), ("False".into(), "SANMismatch".into()));
-        give(&run, &EXTERNAL_CA, "given", &long);
-        run.live(&vec![(Do::Passes(60), End::Ready)]).await;
-        assert_eq!(tls_ready(&run).0, "True");
-        let all = endpoints(&run);
-        assert_eq!(all.len(), 4);
+        assert_eq!(tls_ready_condition(&sim).0, "True");
+
+        sim.play(&vec![(Action::EditSpec(add_extra_sans), Expect::Ready)])
+            .await;
+        assert_eq!(
+            tls_ready_condition(&sim),
+            ("False".into(), "SANMismatch".into())
+        );
+
+        provide_secret(&sim, &EXTERNAL_CA, "external", &all_hosts);
+        sim.play(&vec![(Action::Reconcile(60), Expect::Ready)])
+            .await;
+        assert_eq!(tls_ready_condition(&sim).0, "True");
+        let long_endpoints = endpoints(&sim);
+        assert_eq!(long_endpoints.len(), 4);
         assert!(
-            all.iter()
+            long_endpoints
+                .iter()
                 .all(|url| url.ends_with(".svc.cluster.local:2379"))
         );
     });
@@ -498,39 +596,56 @@ fn endpoints_are_those_that_an_external_certificate_covers() {
 
 /// The certificate lists members by name, and its issuer does not know of new members.
 #[test]
-fn an_external_certificate_reaches_the_members_that_it_names() {
-    let names = [
+fn external_certificate_reaches_only_named_members() {
+    let three_members = [
         "db-0-0.db-peer.prod.svc",
         "db-1-0.db-peer.prod.svc",
         "db-2-0.db-peer.prod.svc",
         "db-client.prod.svc",
     ];
-    let mut spec = secure(3);
+    let mut spec = default_tls_spec(3);
     USE_EXTERNAL(&mut spec);
+
     runtime().block_on(async {
-        let mut run = Run::new(plan);
-        let shown = |run: &Run| -> BTreeSet<String> {
-            let world = run.world.lock();
-            let files = world.lives.values().filter_map(|life| life.files.as_ref());
-            let leaves = files.flat_map(|files| files.leaves.values());
-            leaves.map(Certificate::sha256).collect()
+        let mut sim = Simulation::new(plan);
+        let fingerprints = |sim: &Simulation| -> BTreeSet<String> {
+            let world = sim.world.lock();
+            let mounted = world
+                .processes
+                .values()
+                .filter_map(|life| life.certificates.as_ref());
+            mounted
+                .flat_map(|mounted| mounted.leaves.values())
+                .map(Certificate::sha256)
+                .collect()
         };
-        give(&run, &EXTERNAL_CA, "given", &names);
-        run.live(&vec![
-            (Do::Create(spec), End::Ready),
-            (Do::Spec(replicas(5)), End::Any),
-            (Do::Passes(60), End::Any),
+        provide_secret(&sim, &EXTERNAL_CA, "external", &three_members);
+        sim.play(&vec![
+            (Action::CreateCluster(spec), Expect::Ready),
+            (Action::ScaleTo(5), Expect::Anything),
+            (Action::Reconcile(60), Expect::Anything),
         ])
         .await;
-        assert_eq!(tls_ready(&run), ("False".into(), "SANMismatch".into()));
-        let before = shown(&run);
-        give(&run, &EXTERNAL_CA, "given", &names);
-        run.live(&vec![(Do::Passes(60), End::Any)]).await;
-        let after = shown(&run);
-        assert!(after.len() == 1 && after != before, "{}", run.story(""));
-        give(&run, &EXTERNAL_CA, "given", &HOSTS);
-        run.live(&vec![(Do::Passes(60), End::Ready)]).await;
-        assert_eq!(tls_ready(&run).0, "True");
+        assert_eq!(
+            tls_ready_condition(&sim),
+            ("False".into(), "SANMismatch".into())
+        );
+
+        let before = fingerprints(&sim);
+        provide_secret(&sim, &EXTERNAL_CA, "external", &three_members);
+        sim.play(&vec![(Action::Reconcile(60), Expect::Anything)])
+            .await;
+        let after = fingerprints(&sim);
+        assert!(
+            after.len() == 1 && after != before,
+            "{}",
+            sim.failure_report("")
+        );
+
+        provide_secret(&sim, &EXTERNAL_CA, "external", &HOSTS);
+        sim.play(&vec![(Action::Reconcile(60), Expect::Ready)])
+            .await;
+        assert_eq!(tls_ready_condition(&sim).0, "True");
     });
 }
 
@@ -538,38 +653,48 @@ fn an_external_certificate_reaches_the_members_that_it_names() {
 /// issuer has renewed the Secrets meanwhile, perhaps with another CA.
 #[test]
 fn expired_external_certificates_are_replaced() {
-    let (first, second) = (issuer(), issuer());
-    let pause: fn(&mut EtcdClusterSpec) = |spec| spec.paused = true;
+    let first_ca = new_ca();
+    let second_ca = new_ca();
+    let pause: SpecEdit = |spec| spec.paused = true;
     let days = |count: i64| SignedDuration::from_hours(24 * count);
-    for (both, next, paused) in [
-        (true, &first, false),
-        (false, &first, false),
-        (true, &second, false),
-        (true, &second, true),
+
+    for (has_external_peer_ca, renewing_ca, is_paused) in [
+        (true, &first_ca, false),
+        (false, &first_ca, false),
+        (true, &second_ca, false),
+        (true, &second_ca, true),
     ] {
-        let mut spec = secure(3);
+        let mut spec = default_tls_spec(3);
         USE_EXTERNAL(&mut spec);
-        spec.tls.peer.secret_ref = spec.tls.peer.secret_ref.take().filter(|_| both);
+        spec.tls.peer.secret_ref = spec
+            .tls
+            .peer
+            .secret_ref
+            .take()
+            .filter(|_| has_external_peer_ca);
+
         runtime().block_on(async {
-            let mut run = Run::new(plan);
-            give(&run, &first, "given", &HOSTS);
-            run.live(&vec![(Do::Create(spec), End::Ready)]).await;
-            if paused {
-                run.live(&vec![(Do::Spec(pause), End::Any)]).await;
+            let mut sim = Simulation::new(plan);
+            provide_secret(&sim, &first_ca, "external", &HOSTS);
+            sim.play(&vec![(Action::CreateCluster(spec), Expect::Ready)])
+                .await;
+            if is_paused {
+                sim.play(&vec![(Action::EditSpec(pause), Expect::Anything)])
+                    .await;
             }
+
             // Certificates are checked against the real clock.
-            let late = Timestamp::now() + days(100);
-            let late = late.duration_since(run.world.lock().now()).as_secs() / 5;
-            run.world.lock().tick += u64::try_from(late).unwrap();
-            give_for(&run, next, "given", &HOSTS, days(400));
-            let end = if paused { End::Any } else { End::Ready };
-            run.live(&vec![(Do::Passes(100), end)]).await;
-            let world = run.world.lock();
-            let now = world.now();
-            for life in world.lives.values() {
-                let leaves = &life.files.as_ref().unwrap().leaves;
-                assert!(leaves.values().all(|leaf| leaf.renewal_time() > now));
-            }
+            let later = Timestamp::now() + days(100);
+            let ticks = later.duration_since(sim.world.lock().now()).as_secs() / TICK_SECONDS;
+            sim.world.lock().tick += u64::try_from(ticks).unwrap();
+            provide_secret_valid_for(&sim, renewing_ca, "external", &HOSTS, days(400));
+            let expected = if is_paused {
+                Expect::Anything
+            } else {
+                Expect::Ready
+            };
+            sim.play(&vec![(Action::Reconcile(100), expected)]).await;
+            sim.world.lock().assert_certificates_are_fresh();
         });
     }
 }

@@ -21,14 +21,14 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::model::{
-    api::{ApiResponse, Key, Store, kind},
+    api::{ApiResponse, Key, Store, api_version_and_kind},
     world::NAMESPACE,
 };
 
 /// Timeout for kube-apiserver to start on a busy machine.
-const LIMIT: Duration = Duration::from_secs(180);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
 /// The metadata fields that each server generates.
-pub const OWN: [&str; 6] = [
+pub const GENERATED_FIELDS: [&str; 6] = [
     "uid",
     "resourceVersion",
     "generation",
@@ -38,10 +38,10 @@ pub const OWN: [&str; 6] = [
 ];
 
 /// The length of a real UID.
-const UID: usize = 36;
+const UID_LENGTH: usize = 36;
 
 /// A kube-apiserver with the CRDs installed, which all mirrors share.
-pub struct Real {
+pub struct RealApiServer {
     /// Requests run here, so that the model's clock stays paused meanwhile.
     runtime: Runtime,
     client: Client,
@@ -50,14 +50,15 @@ pub struct Real {
     _folder: tempfile::TempDir,
 }
 
-impl Real {
+impl RealApiServer {
     pub fn start() -> Arc<Self> {
         let folder = tempfile::tempdir().unwrap();
         let store = Server::start(Kind::Cairn, folder.path(), &[]);
         // No controller creates service accounts here, and no node reports volumes.
         let flags = ["--disable-admission-plugins=ServiceAccount"];
-        let place = folder.path().join("kubernetes");
-        let api = ApiServer::start(&place, &[store.url()], &flags).unwrap();
+        let directory = folder.path().join("kubernetes");
+        let api = ApiServer::start(&directory, &[store.url()], &flags).unwrap();
+
         let runtime = Runtime::new().unwrap();
         let client = runtime.block_on(async {
             let config = Kubeconfig::read_from(api.kubeconfig()).unwrap();
@@ -72,78 +73,86 @@ impl Real {
             _store: store,
             _folder: folder,
         };
+
         for manifest in crds::manifests::all().unwrap() {
             let crd: Value = serde_saphyr::from_str(&manifest.yaml).unwrap();
-            let kinds = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-            real.until(&Method::POST, kinds, &crd);
+            let crds_path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+            real.retry_until_applied(&Method::POST, crds_path, &crd);
             let plural = crd["spec"]["names"]["plural"].as_str().unwrap();
-            real.until(&Method::GET, &path(plural, ""), &Value::Null);
+            real.retry_until_applied(&Method::GET, &collection_path(plural, ""), &Value::Null);
         }
         Arc::new(real)
     }
 
     /// Retries a request until it succeeds or conflicts.
-    fn until(&self, method: &Method, path: &str, body: &Value) {
-        let began = Instant::now();
+    fn retry_until_applied(&self, method: &Method, path: &str, body: &Value) {
+        let started_at = Instant::now();
         loop {
-            let (code, said) = self.ask(method, path, JSON, body);
+            let (code, response) = self.send(method, path, JSON, body);
             if code < 300 || code == 409 {
                 return;
             }
             let log = self.api.log();
-            assert!(began.elapsed() < LIMIT, "{path}: {code} {said}\n{log}");
+            assert!(
+                started_at.elapsed() < STARTUP_TIMEOUT,
+                "{path}: {code} {response}\n{log}"
+            );
             std::thread::sleep(Duration::from_millis(200));
         }
     }
 
-    fn ask(&self, method: &Method, path: &str, media: &str, body: &Value) -> ApiResponse {
+    fn send(&self, method: &Method, path: &str, content_type: &str, body: &Value) -> ApiResponse {
         let body = match body {
             Value::Null => Vec::new(),
             body => body.to_string().into_bytes(),
         };
-        let request = Request::builder().method(method.clone()).uri(path);
-        let request = request.header("content-type", media).body(Body::from(body));
-        let (client, request) = (self.client.clone(), request.unwrap());
-        let answer = self.runtime.spawn(async move {
-            let answer = match client.send(request).await {
-                Ok(answer) => answer,
+        let request = Request::builder()
+            .method(method.clone())
+            .uri(path)
+            .header("content-type", content_type)
+            .body(Body::from(body));
+        let client = self.client.clone();
+        let request = request.unwrap();
+        let response = self.runtime.spawn(async move {
+            let response = match client.send(request).await {
+                Ok(response) => response,
                 Err(error) => return (503, json!(error.to_string())),
             };
-            let code = answer.status().as_u16();
-            let body = answer.into_body().collect().await.unwrap().to_bytes();
+            let code = response.status().as_u16();
+            let body = response.into_body().collect().await.unwrap().to_bytes();
             (code, serde_json::from_slice(&body).unwrap_or_default())
         });
-        block_on(answer).unwrap()
+        block_on(response).unwrap()
     }
 }
 
 /// One real namespace with the objects that a model has in [`NAMESPACE`].
 pub struct Mirror {
-    server: Arc<Real>,
-    space: String,
+    server: Arc<RealApiServer>,
+    namespace: String,
     /// Maps the UIDs and resource versions of the model's objects to the real ones.
-    names: BTreeMap<String, String>,
+    real_ids: BTreeMap<String, String>,
     /// The reverse map.
-    uids: BTreeMap<String, String>,
+    model_ids: BTreeMap<String, String>,
     /// The model's objects as they were last mirrored.
-    shown: BTreeMap<Key, Arc<Value>>,
+    mirrored: BTreeMap<Key, Arc<Value>>,
 }
 
 impl Mirror {
     /// Starts a server and a mirror that uses the model's own namespace.
     pub fn start() -> Self {
-        Self::new(&Real::start(), NAMESPACE)
+        Self::new(&RealApiServer::start(), NAMESPACE)
     }
 
-    pub fn new(server: &Arc<Real>, space: &str) -> Self {
-        let namespace = json!({ "metadata": { "name": space } });
-        server.until(&Method::POST, "/api/v1/namespaces", &namespace);
+    pub fn new(server: &Arc<RealApiServer>, name: &str) -> Self {
+        let namespace = json!({ "metadata": { "name": name } });
+        server.retry_until_applied(&Method::POST, "/api/v1/namespaces", &namespace);
         Self {
             server: server.clone(),
-            space: space.to_owned(),
-            names: BTreeMap::new(),
-            uids: BTreeMap::new(),
-            shown: BTreeMap::new(),
+            namespace: name.to_owned(),
+            real_ids: BTreeMap::new(),
+            model_ids: BTreeMap::new(),
+            mirrored: BTreeMap::new(),
         }
     }
 
@@ -153,23 +162,23 @@ impl Mirror {
     }
 
     /// Sends a request, given its path in the model.
-    fn ask(&self, method: &Method, path: &str, media: &str, body: &Value) -> ApiResponse {
+    fn send(&self, method: &Method, path: &str, content_type: &str, body: &Value) -> ApiResponse {
         let (path, query) = path.split_once('?').unwrap_or((path, ""));
         let parts: Vec<String> = path
             .split('/')
             .map(|part| self.translate_name(part))
             .collect();
         let path = format!("{}?{query}", parts.join("/"));
-        self.server.ask(method, &path, media, body)
+        self.server.send(method, &path, content_type, body)
     }
 
     /// Translates the model's namespace and node names, which differ in each mirror.
     fn translate_name(&self, text: &str) -> String {
         let number = text.strip_prefix("node-");
         match text {
-            NAMESPACE => self.space.clone(),
+            NAMESPACE => self.namespace.clone(),
             _ if number.is_some_and(|number| number.parse::<u8>().is_ok()) => {
-                format!("{text}.{}", self.space)
+                format!("{text}.{}", self.namespace)
             }
             _ => text.to_owned(),
         }
@@ -177,21 +186,30 @@ impl Mirror {
 
     /// Translates a real response to the model's names and UIDs.
     pub fn to_model(&self, real: &Value) -> Value {
-        let text = real.to_string();
-        let text = text.replace(&format!("\"{}\"", self.space), &format!("\"{NAMESPACE}\""));
-        let text = text.replace(&format!(".{}\"", self.space), "\"");
-        let (mut translated, mut rest, mut at) = (String::new(), text.as_str(), 0);
-        while at + UID <= rest.len() {
-            let known = match rest.as_bytes()[at + 8] {
-                b'-' => rest.get(at..at + UID).and_then(|uid| self.uids.get(uid)),
+        let text = real
+            .to_string()
+            .replace(
+                &format!("\"{}\"", self.namespace),
+                &format!("\"{NAMESPACE}\""),
+            )
+            .replace(&format!(".{}\"", self.namespace), "\"");
+        let mut translated = String::new();
+        let mut rest = text.as_str();
+        let mut offset = 0;
+        while offset + UID_LENGTH <= rest.len() {
+            // A real UID has its first hyphen after eight characters.
+            let model_uid = match rest.as_bytes()[offset + 8] {
+                b'-' => rest
+                    .get(offset..offset + UID_LENGTH)
+                    .and_then(|uid| self.model_ids.get(uid)),
                 _ => None,
             };
-            if let Some(uid) = known {
-                translated.push_str(&rest[..at]);
+            if let Some(uid) = model_uid {
+                translated.push_str(&rest[..offset]);
                 translated.push_str(uid);
-                (rest, at) = (&rest[at + UID..], 0);
+                (rest, offset) = (&rest[offset + UID_LENGTH..], 0);
             } else {
-                at += 1;
+                offset += 1;
             }
         }
         translated.push_str(rest);
@@ -199,17 +217,18 @@ impl Mirror {
     }
 
     /// Translates a model value to the real names and UIDs, including UIDs inside strings.
-    pub fn real(&self, value: &Value) -> Value {
+    pub fn to_real(&self, value: &Value) -> Value {
         match value {
             Value::String(text) => {
                 let text = self.translate_name(text);
                 let mut parts = text.split("uid-");
                 let mut real = parts.next().unwrap_or_default().to_owned();
                 for part in parts {
-                    let number = |byte: &u8| byte.is_ascii_digit() || *byte == b'-';
-                    let most = part.bytes().take_while(number).count();
-                    let known = (1..=most).rev().find_map(|end| {
-                        let uid = self.names.get(&format!("uid-{}", &part[..end]))?;
+                    let is_uid_byte = |byte: &u8| byte.is_ascii_digit() || *byte == b'-';
+                    let max_length = part.bytes().take_while(is_uid_byte).count();
+                    // Take the longest prefix that is a known UID.
+                    let known = (1..=max_length).rev().find_map(|end| {
+                        let uid = self.real_ids.get(&format!("uid-{}", &part[..end]))?;
                         Some((uid.as_str(), &part[end..]))
                     });
                     let (uid, rest) = known.unwrap_or(("uid-", part));
@@ -218,14 +237,16 @@ impl Mirror {
                 }
                 Value::String(real)
             }
-            Value::Array(items) => items.iter().map(|item| self.real(item)).collect(),
+            Value::Array(items) => items.iter().map(|item| self.to_real(item)).collect(),
             Value::Object(fields) => {
                 let fields = fields.iter().map(|(name, value)| {
-                    let version = value.as_str().filter(|_| name == "resourceVersion");
-                    let version = version.map(|version| self.names.get(version).cloned());
+                    let version = value
+                        .as_str()
+                        .filter(|_| name == "resourceVersion")
+                        .map(|version| self.real_ids.get(version).cloned());
                     let value = match version {
                         Some(version) => json!(version.unwrap_or("1".to_owned())),
-                        None => self.real(value),
+                        None => self.to_real(value),
                     };
                     (name.clone(), value)
                 });
@@ -236,168 +257,194 @@ impl Mirror {
     }
 
     /// Records that a model object corresponds to this real one.
-    pub fn learn(&mut self, key: &Key, model: &Arc<Value>, real: &Value) {
+    pub fn record_counterpart(&mut self, key: &Key, model: &Arc<Value>, real: &Value) {
         let phase = model["status"]["phase"].as_str();
-        let comes = key.0 == "persistentvolumeclaims" && !matches!(phase, Some("Pending" | "Lost"));
-        let bound = (comes && real["status"]["phase"] != "Bound").then(|| {
+        let should_be_bound =
+            key.0 == "persistentvolumeclaims" && !matches!(phase, Some("Pending" | "Lost"));
+        let bound = (should_be_bound && real["status"]["phase"] != "Bound").then(|| {
             // No controller binds PVCs here, and only bound PVCs can be expanded.
             let path = format!("{}/status", object_path(key));
             let bound = json!({ "status": { "phase": "Bound" } });
-            self.ask(&Method::PATCH, &path, MERGE, &bound).1
+            self.send(&Method::PATCH, &path, MERGE_PATCH, &bound).1
         });
         let real = bound.as_ref().unwrap_or(real);
         for field in ["uid", "resourceVersion"] {
             let [model, real] = [model, real].map(|object| object["metadata"][field].as_str());
             if let (Some(model), Some(real)) = (model, real) {
-                self.names.insert(model.to_owned(), real.to_owned());
-                self.uids.insert(real.to_owned(), model.to_owned());
+                self.real_ids.insert(model.to_owned(), real.to_owned());
+                self.model_ids.insert(real.to_owned(), model.to_owned());
             }
         }
-        self.shown.insert(key.clone(), model.clone());
+        self.mirrored.insert(key.clone(), model.clone());
     }
 
     /// Applies the model's changes to the real objects.
-    pub fn follow(&mut self, store: &Store) {
-        let other = |key: &Key, object: &Value| {
-            let now = store.objects.get(key);
-            now.is_none_or(|now| now["metadata"]["uid"] != object["metadata"]["uid"])
+    pub fn sync_from(&mut self, store: &Store) {
+        let is_removed = |key: &Key, object: &Value| {
+            let current = store.objects.get(key);
+            current.is_none_or(|current| current["metadata"]["uid"] != object["metadata"]["uid"])
         };
-        let gone = self.shown.iter().filter(|(key, object)| other(key, object));
-        for key in gone.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+        let removed = self
+            .mirrored
+            .iter()
+            .filter(|(key, object)| is_removed(key, object));
+        for key in removed.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.remove(&key);
         }
         // Copy in creation order, so that an object exists before others refer to it.
         let mut objects: Vec<(&Key, &Arc<Value>)> = store.objects.iter().collect();
         objects.sort_by_key(|(key, object)| {
-            let uid = object["metadata"]["uid"].as_str();
-            let uid = uid.unwrap_or_else(|| panic!("{key:?} has no UID: {object}"));
-            let numbers = uid.split('-').filter_map(|part| part.parse::<u64>().ok());
-            numbers.collect::<Vec<_>>()
+            let uid = object["metadata"]["uid"]
+                .as_str()
+                .unwrap_or_else(|| panic!("{key:?} has no UID: {object}"));
+            uid.split('-')
+                .filter_map(|part| part.parse::<u64>().ok())
+                .collect::<Vec<_>>()
         });
         for (key, object) in objects {
-            if self.shown.get(key) != Some(object) {
+            if self.mirrored.get(key) != Some(object) {
                 self.copy(key, object);
             }
         }
     }
 
     fn remove(&mut self, key: &Key) {
-        self.shown.remove(key);
-        if key.0 == CLASSES {
+        self.mirrored.remove(key);
+        if key.0 == STORAGE_CLASSES {
             return;
         }
         let path = object_path(key);
-        let free = json!({ "metadata": { "finalizers": null } });
-        self.ask(&Method::PATCH, &path, MERGE, &free);
-        let now = json!({ "gracePeriodSeconds": 0 });
-        let (code, said) = self.ask(&Method::DELETE, &path, JSON, &now);
-        assert!(code < 300 || code == 404, "{path}: {said}");
+        let no_finalizers = json!({ "metadata": { "finalizers": null } });
+        self.send(&Method::PATCH, &path, MERGE_PATCH, &no_finalizers);
+        let immediately = json!({ "gracePeriodSeconds": 0 });
+        let (code, response) = self.send(&Method::DELETE, &path, JSON, &immediately);
+        assert!(code < 300 || code == 404, "{path}: {response}");
     }
 
     fn copy(&mut self, key: &Key, object: &Arc<Value>) {
         let (plural, namespace, name) = key;
-        let (all, one) = (path(plural, namespace), object_path(key));
-        let good = |(code, said): ApiResponse, what: &str| {
-            assert!(code < 300, "{what} {one}: {said}");
-            said
+        let collection = collection_path(plural, namespace);
+        let own_path = object_path(key);
+        let expect_success = |(code, response): ApiResponse, verb: &str| {
+            assert!(code < 300, "{verb} {own_path}: {response}");
+            response
         };
-        let [before, after] = [self.shown.get(key), Some(object)].map(|object| {
-            let mut object = object.map(|object| object.as_ref().clone());
-            let object = object.get_or_insert_default();
-            if let Some(metadata) = object["metadata"].as_object_mut() {
-                metadata.retain(|field, _| !OWN.contains(&field.as_str()));
-            }
-            let mut status = object["status"].take();
-            // The model's pod addresses are not valid IP addresses.
-            let address = status["podIP"].as_str().map(str::parse::<IpAddr>);
-            if let (Some(status), Some(Err(_))) = (status.as_object_mut(), address) {
-                status.remove("podIP");
-            }
-            (self.real(object), self.real(&status))
-        });
-        let mut real = if self.shown.contains_key(key) {
-            let mut patch = changed(&before.0, &after.0);
+
+        let [(old_object, old_status), (new_object, new_status)] =
+            [self.mirrored.get(key), Some(object)].map(|object| {
+                let mut object = object
+                    .map(|object| object.as_ref().clone())
+                    .unwrap_or_default();
+                if let Some(metadata) = object["metadata"].as_object_mut() {
+                    metadata.retain(|field, _| !GENERATED_FIELDS.contains(&field.as_str()));
+                }
+                let mut status = object["status"].take();
+                // The model's pod addresses are not valid IP addresses.
+                let address = status["podIP"].as_str().map(str::parse::<IpAddr>);
+                if let (Some(status), Some(Err(_))) = (status.as_object_mut(), address) {
+                    status.remove("podIP");
+                }
+                (self.to_real(&object), self.to_real(&status))
+            });
+
+        // Create or patch the object, then its status, then its deletion.
+        let mut real = if self.mirrored.contains_key(key) {
+            let mut patch = merge_patch_between(&old_object, &new_object);
             let spec = patch.get_mut("spec").and_then(Value::as_object_mut);
             if let Some(node) = spec.and_then(|spec| spec.remove("nodeName")) {
                 // As the scheduler does: only a binding can assign a node to an existing pod.
                 let node = json!({ "kind": "Node", "name": node });
-                let bound = json!({ "metadata": { "name": name }, "target": node });
-                let path = format!("{one}/binding");
-                good(self.ask(&Method::POST, &path, JSON, &bound), "POST");
+                let binding = json!({ "metadata": { "name": name }, "target": node });
+                let path = format!("{own_path}/binding");
+                expect_success(self.send(&Method::POST, &path, JSON, &binding), "POST");
             }
-            good(self.ask(&Method::PATCH, &one, MERGE, &patch), "PATCH")
+            expect_success(
+                self.send(&Method::PATCH, &own_path, MERGE_PATCH, &patch),
+                "PATCH",
+            )
         } else {
-            match self.ask(&Method::POST, &all, JSON, &after.0) {
-                (409, _) if plural == CLASSES => {
-                    good(self.ask(&Method::GET, &one, JSON, &Value::Null), "GET")
-                }
-                answer => good(answer, "POST"),
+            match self.send(&Method::POST, &collection, JSON, &new_object) {
+                (409, _) if plural == STORAGE_CLASSES => expect_success(
+                    self.send(&Method::GET, &own_path, JSON, &Value::Null),
+                    "GET",
+                ),
+                response => expect_success(response, "POST"),
             }
         };
-        if before.1 != after.1 {
-            let patch = json!({ "status": changed(&before.1, &after.1) });
-            let path = format!("{one}/status");
-            real = good(self.ask(&Method::PATCH, &path, MERGE, &patch), "PATCH");
+
+        if old_status != new_status {
+            let patch = json!({ "status": merge_patch_between(&old_status, &new_status) });
+            let path = format!("{own_path}/status");
+            real = expect_success(
+                self.send(&Method::PATCH, &path, MERGE_PATCH, &patch),
+                "PATCH",
+            );
         }
-        let ends = |object: &Value| object["metadata"]["deletionTimestamp"].is_string();
-        if ends(object) && !ends(&real) {
-            good(self.hold(&one), "PATCH");
-            good(
-                self.ask(&Method::DELETE, &one, JSON, &Value::Null),
+
+        let is_terminating = |object: &Value| object["metadata"]["deletionTimestamp"].is_string();
+        if is_terminating(object) && !is_terminating(&real) {
+            expect_success(self.add_finalizer(&own_path), "PATCH");
+            expect_success(
+                self.send(&Method::DELETE, &own_path, JSON, &Value::Null),
                 "DELETE",
             );
-            real = self.ask(&Method::GET, &one, JSON, &Value::Null).1;
+            real = self.send(&Method::GET, &own_path, JSON, &Value::Null).1;
         }
-        self.learn(key, object, &real);
+        self.record_counterpart(key, object, &real);
     }
 
     /// Adds a finalizer. Otherwise a deleted pod without a node would be removed at once, while the model still has it.
-    fn hold(&self, path: &str) -> ApiResponse {
-        let held = json!({ "metadata": { "finalizers": ["cairn.dev/model"] } });
-        self.ask(&Method::PATCH, path, MERGE, &held)
+    fn add_finalizer(&self, path: &str) -> ApiResponse {
+        let with_finalizer = json!({ "metadata": { "finalizers": ["cairn.dev/model"] } });
+        self.send(&Method::PATCH, path, MERGE_PATCH, &with_finalizer)
     }
 
     /// Keeps a pod that the operator deletes for as long as the model has it.
-    pub fn keep(&mut self, key: &Key) {
-        if let Some(pod) = self.shown.get(key).filter(|_| key.0 == "pods").cloned() {
-            let (code, held) = self.hold(&object_path(key));
+    pub fn keep_deleted_pod(&mut self, key: &Key) {
+        if let Some(pod) = self.mirrored.get(key).filter(|_| key.0 == "pods").cloned() {
+            let (code, with_finalizer) = self.add_finalizer(&object_path(key));
             if code < 300 {
                 // It has a new resource version now.
-                self.learn(key, &pod, &held);
+                self.record_counterpart(key, &pod, &with_finalizer);
             }
         }
     }
 
     /// Forwards a request of the operator.
-    pub fn serve(&self, head: &Parts, body: &Value) -> ApiResponse {
-        let media = head.headers.get("content-type");
-        let media = media.map_or(JSON, |media| media.to_str().unwrap());
-        self.ask(&head.method, &head.uri.to_string(), media, &self.real(body))
+    pub fn forward(&self, head: &Parts, body: &Value) -> ApiResponse {
+        let content_type = head.headers.get("content-type");
+        let content_type = content_type.map_or(JSON, |content_type| content_type.to_str().unwrap());
+        self.send(
+            &head.method,
+            &head.uri.to_string(),
+            content_type,
+            &self.to_real(body),
+        )
     }
 
     /// Applies the scenario's admission rule, which the real server does not have, to an object that was just written.
-    pub fn amend(&self, key: &Key, rule: fn(&str, &mut Value), written: Value) -> Value {
-        let mut ruled = written.clone();
-        rule(&key.0, &mut ruled);
-        if ruled == written {
+    pub fn apply_admission(&self, key: &Key, rule: fn(&str, &mut Value), written: Value) -> Value {
+        let mut mutated = written.clone();
+        rule(&key.0, &mut mutated);
+        if mutated == written {
             return written;
         }
         let path = object_path(key);
-        let patch = changed(&written, &ruled);
-        let (code, said) = self.ask(&Method::PATCH, &path, MERGE, &patch);
-        assert!(code < 300, "PATCH {path}: {said}");
-        said
+        let patch = merge_patch_between(&written, &mutated);
+        let (code, response) = self.send(&Method::PATCH, &path, MERGE_PATCH, &patch);
+        assert!(code < 300, "PATCH {path}: {response}");
+        response
     }
 }
 
 const JSON: &str = "application/json";
-const MERGE: &str = "application/merge-patch+json";
+const MERGE_PATCH: &str = "application/merge-patch+json";
 /// StorageClasses are the same in all models and never change, so all mirrors share them.
-const CLASSES: &str = "storageclasses";
+const STORAGE_CLASSES: &str = "storageclasses";
 
 /// The API path of a kind.
-fn path(plural: &str, namespace: &str) -> String {
-    let (version, _) = kind(plural);
+fn collection_path(plural: &str, namespace: &str) -> String {
+    let (version, _) = api_version_and_kind(plural);
     let group = if version.contains('/') { "apis" } else { "api" };
     match namespace {
         "" => format!("/{group}/{version}/{plural}"),
@@ -407,19 +454,21 @@ fn path(plural: &str, namespace: &str) -> String {
 
 /// The API path of an object.
 fn object_path(key: &Key) -> String {
-    format!("{}/{}", path(&key.0, &key.1), key.2)
+    format!("{}/{}", collection_path(&key.0, &key.1), key.2)
 }
 
 /// The merge patch from `before` to `after`.
-fn changed(before: &Value, after: &Value) -> Value {
+fn merge_patch_between(before: &Value, after: &Value) -> Value {
     let (Value::Object(before), Value::Object(after)) = (before, after) else {
         return after.clone();
     };
-    let gone = before.keys().filter(|name| !after.contains_key(*name));
-    let gone = gone.map(|name| (name.clone(), Value::Null));
-    let new = after.iter().filter_map(|(name, value)| {
+    let removed = before
+        .keys()
+        .filter(|name| !after.contains_key(*name))
+        .map(|name| (name.clone(), Value::Null));
+    let changed = after.iter().filter_map(|(name, value)| {
         let before = before.get(name).unwrap_or(&Value::Null);
-        (before != value).then(|| (name.clone(), changed(before, value)))
+        (before != value).then(|| (name.clone(), merge_patch_between(before, value)))
     });
-    Value::Object(gone.chain(new).collect())
+    Value::Object(removed.chain(changed).collect())
 }

@@ -12,8 +12,9 @@ use planner::{
 };
 use serde_json::{Value, json};
 
-use super::{Cluster, Disk, NAMESPACE, World, kubelets::flag, text};
-use crate::model::level::Level;
+use crate::model::world::{
+    Cluster, Disk, NAMESPACE, World, kubelets::flag_value, string_of, version::ClusterVersion,
+};
 
 /// A time that no archive covers.
 pub const TOO_EARLY: &str = "2001-01-01T00:00:00Z";
@@ -47,7 +48,7 @@ impl Archive {
     }
 }
 
-pub fn is_of_backups(pod: &Value) -> bool {
+pub fn is_backup_pod(pod: &Value) -> bool {
     let component = &pod["metadata"]["labels"][COMPONENT];
     component == ARCHIVER_COMPONENT || component == TASK_COMPONENT
 }
@@ -55,26 +56,31 @@ pub fn is_of_backups(pod: &Value) -> bool {
 impl World {
     pub(super) fn run_backups(&mut self) {
         for deployment in self.store.all("deployments") {
-            let name = text(&deployment["metadata"]["name"]);
-            let pod = format!("{name}-g{}", deployment["metadata"]["generation"]);
+            let name = string_of(&deployment["metadata"]["name"]);
+            let pod_name = format!("{name}-g{}", deployment["metadata"]["generation"]);
             self.store.objects.retain(|(plural, _, other), _| {
-                plural != "pods" || *other == pod || !other.starts_with(&format!("{name}-g"))
+                plural != "pods" || *other == pod_name || !other.starts_with(&format!("{name}-g"))
             });
             if deployment["spec"]["replicas"] == 1 {
-                let mut new = deployment["spec"]["template"].clone();
-                new["metadata"]["name"] = json!(pod);
+                let mut pod = deployment["spec"]["template"].clone();
+                pod["metadata"]["name"] = json!(pod_name);
                 let uid = &deployment["metadata"]["uid"];
-                new["metadata"]["ownerReferences"] = json!([{ "apiVersion": "apps/v1", "kind": "Deployment", "name": name, "uid": uid }]);
-                self.store.create("pods", NAMESPACE, new);
+                pod["metadata"]["ownerReferences"] = json!([{ "apiVersion": "apps/v1", "kind": "Deployment", "name": name, "uid": uid }]);
+                self.store.create("pods", NAMESPACE, pod);
             }
         }
+        self.run_backup_pods();
+    }
+
+    /// Starts the pods of the archiver and of tasks, and executes their commands.
+    fn run_backup_pods(&mut self) {
         for pod in self
             .store
             .all("pods")
             .into_iter()
-            .filter(|pod| is_of_backups(pod) && pod["metadata"]["deletionTimestamp"].is_null())
+            .filter(|pod| is_backup_pod(pod) && pod["metadata"]["deletionTimestamp"].is_null())
         {
-            let command = text(&pod["spec"]["containers"][0]["args"][1]);
+            let command = string_of(&pod["spec"]["containers"][0]["args"][1]);
             let result = match (pod["status"]["phase"].as_str(), &command[..]) {
                 (None, _) => None,
                 (Some("Running"), "run")
@@ -88,12 +94,13 @@ impl World {
                 (Some("Running"), "restore") => Some(self.restore(&pod)),
                 _ => continue,
             };
-            let ended =
+
+            let terminated =
                 |code, message| json!({ "terminated": { "exitCode": code, "message": message } });
             let (phase, ready, state) = match result {
                 None => ("Running", "True", json!({ "running": {} })),
-                Some(Ok(result)) => ("Succeeded", "False", ended(0, result.to_string())),
-                Some(Err(error)) => ("Failed", "False", ended(1, error.to_owned())),
+                Some(Ok(result)) => ("Succeeded", "False", terminated(0, result.to_string())),
+                Some(Err(error)) => ("Failed", "False", terminated(1, error.to_owned())),
             };
             let status = json!({
                 "phase": phase,
@@ -105,7 +112,7 @@ impl World {
                 }],
             });
             self.store
-                .set_status("pods", &text(&pod["metadata"]["name"]), status);
+                .set_status("pods", &string_of(&pod["metadata"]["name"]), status);
         }
     }
 
@@ -144,18 +151,19 @@ impl World {
     }
 
     fn restore(&mut self, pod: &Value) -> Result<Value, &'static str> {
-        if flag(pod, "to").as_deref() == Some(TOO_EARLY) {
+        if flag_value(pod, "to").as_deref() == Some(TOO_EARLY) {
             return Err("the archive does not have this moment");
         }
-        let pair = flag(pod, "initial-cluster").unwrap();
-        let (name, url) = pair.split_once('=').unwrap();
-        let claim = self
-            .store
-            .get("persistentvolumeclaims", NAMESPACE, name)
-            .ok_or("no volume")?;
-        let claim = text(&claim["metadata"]["uid"]);
-        if !self.disks.contains_key(&claim) {
-            let (cluster, id) = (self.allocate_id(), self.allocate_id());
+
+        let initial_cluster = flag_value(pod, "initial-cluster").unwrap();
+        let (name, url) = initial_cluster.split_once('=').unwrap();
+        let pvc = self.store.pvc(name).ok_or("no volume")?;
+        let pvc_uid = string_of(&pvc["metadata"]["uid"]);
+
+        // The first attempt writes the data of a new cluster with one member.
+        if !self.disks.contains_key(&pvc_uid) {
+            let cluster = self.allocate_id();
+            let id = self.allocate_id();
             let members = vec![Member {
                 id,
                 name: name.to_owned(),
@@ -166,13 +174,14 @@ impl World {
                 cluster,
                 Cluster {
                     members,
-                    level: Level::new((3, 7)),
+                    version: ClusterVersion::new((3, 7)),
                     ..Cluster::default()
                 },
             );
             self.archive.staged.insert(cluster);
+
             let identity = Identity {
-                cluster_uid: flag(pod, "cluster-uid").unwrap(),
+                cluster_uid: flag_value(pod, "cluster-uid").unwrap(),
                 member: name.to_owned(),
                 cluster_id: None,
                 last_record_id: None,
@@ -180,15 +189,16 @@ impl World {
                 forcing: None,
             };
             self.disks.insert(
-                claim.clone(),
+                pvc_uid.clone(),
                 Disk {
                     identity: Some(identity),
                     data: Some((cluster, id)),
-                    wal: self.wal_uid(pod),
+                    wal: self.wal_pvc_uid(pod),
                 },
             );
         }
-        let (cluster, _) = self.disks[&claim].data.unwrap();
+
+        let (cluster, _) = self.disks[&pvc_uid].data.unwrap();
         Ok(json!(Restored {
             revision: 7,
             warnings: self.archive.warnings.clone(),
@@ -231,9 +241,10 @@ impl World {
         if self.archive.staged.is_empty() && self.archive.replaced.is_empty() {
             return;
         }
-        for claim in self.store.all("persistentvolumeclaims") {
-            let disk = self.disks.get(&text(&claim["metadata"]["uid"]));
-            if text(&claim["metadata"]["annotations"][RESTORE]).contains("CuttingOver")
+
+        for pvc in self.store.all("persistentvolumeclaims") {
+            let disk = self.disks.get(&string_of(&pvc["metadata"]["uid"]));
+            if string_of(&pvc["metadata"]["annotations"][RESTORE]).contains("CuttingOver")
                 && let Some((cluster, _)) = disk.and_then(|disk| disk.data)
                 && self.archive.staged.remove(&cluster)
             {
@@ -243,26 +254,28 @@ impl World {
                     .extend(self.clusters.keys().filter(|other| **other != cluster));
             }
         }
+
         for pod in self.store.all("pods") {
-            let runs = self
-                .lives
-                .get(&text(&pod["metadata"]["uid"]))
-                .and_then(|life| life.runs);
+            let running_as = self
+                .processes
+                .get(&string_of(&pod["metadata"]["uid"]))
+                .and_then(|process| process.running_as);
             if pod["metadata"]["labels"][SERVING] == "true"
-                && runs.is_some_and(|(cluster, _)| self.archive.staged.contains(&cluster))
+                && running_as.is_some_and(|(cluster, _)| self.archive.staged.contains(&cluster))
             {
                 self.record_violation(
                     "clients reach a restored member before the cut-over".to_owned(),
                 );
             }
         }
-        for old in self.archive.replaced.clone() {
+
+        for old_cluster in self.archive.replaced.clone() {
             // This includes members behind a partition.
             let running = self
-                .lives
+                .processes
                 .values()
-                .filter(|life| life.runs.is_some_and(|(of, _)| of == old));
-            if 2 * running.count() > self.clusters[&old].voters().count() {
+                .filter(|process| process.is_member_of(old_cluster));
+            if 2 * running.count() > self.clusters[&old_cluster].voters().count() {
                 self.record_violation("the old cluster has a quorum after the cut-over".to_owned());
             }
         }

@@ -5,12 +5,12 @@ use std::{
     hash::{Hash, Hasher},
 };
 
-use super::World;
+use crate::model::world::World;
 
 /// Feeds a value's formatted output to a hasher.
-struct Shown<'a, H>(&'a mut H);
+struct HashWriter<'a, H>(&'a mut H);
 
-impl<H: Hasher> Write for Shown<'_, H> {
+impl<H: Hasher> Write for HashWriter<'_, H> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         self.0.write(text.as_bytes());
         Ok(())
@@ -23,85 +23,86 @@ impl Hash for World {
             store,
             tick,
             disks,
-            lives,
-            books,
+            processes,
+            ca_ledger,
             clusters,
             nodes,
             archive,
-            slow,
+            lagging_learners,
             defragmenting,
-            clients,
-            connected,
-            hungry,
-            gone_image,
-            bad_disks,
-            frozen,
-            detached,
-            refuses,
-            set_lag,
-            stopped,
-            summing,
-            behind,
-            fuller,
-            unfit,
-            given_up,
-            authenticates,
-            splits,
-            founded,
+            client_schemes,
+            connected_clients,
+            needs_4gi_memory,
+            unpullable_image,
+            failing_disks,
+            unstartable,
+            unattachable,
+            refuses_request,
+            scale_down_lag_ticks,
+            scaled_down_at,
+            hash_job,
+            with_short_log,
+            with_uncommitted_entries,
+            failing_transferees,
+            discarded,
+            is_auth_enabled,
+            accepts_split_brain,
+            bootstraps,
             next_id,
             // Caches and random keys.
-            booked: _,
-            mints: _,
+            recorded_ca_versions: _,
+            certificate_cache: _,
             // A fault is injected only once, and the rest is history.
             fault: _,
             calls: _,
-            changes: _,
-            used: _,
+            writes: _,
+            used_permissions: _,
             killed: _,
-            broken: _,
+            violations: _,
             log: _,
         } = self;
+
         store.hash(state);
-        let all: [&dyn Debug; 26] = [
+        let fields: [&dyn Debug; 26] = [
             tick,
             disks,
-            lives,
-            books,
+            processes,
+            ca_ledger,
             clusters,
             nodes,
             archive,
-            slow,
+            lagging_learners,
             defragmenting,
-            clients,
-            connected,
-            hungry,
-            gone_image,
-            bad_disks,
-            frozen,
-            detached,
-            refuses,
-            set_lag,
-            stopped,
-            summing,
-            behind,
-            fuller,
-            unfit,
-            given_up,
-            &(authenticates, splits, founded),
+            client_schemes,
+            connected_clients,
+            needs_4gi_memory,
+            unpullable_image,
+            failing_disks,
+            unstartable,
+            unattachable,
+            refuses_request,
+            scale_down_lag_ticks,
+            scaled_down_at,
+            hash_job,
+            with_short_log,
+            with_uncommitted_entries,
+            failing_transferees,
+            discarded,
+            &(is_auth_enabled, accepts_split_brain, bootstraps),
             next_id,
         ];
-        write!(Shown(state), "{all:?}").unwrap();
+        write!(HashWriter(state), "{fields:?}").unwrap();
     }
 }
 
 impl World {
     /// Whether the fault, if there is one, has been injected.
-    pub fn has_met_fault(&self) -> bool {
+    pub fn has_injected_fault(&self) -> bool {
         self.fault.is_none_or(|fault| {
-            if fault.changes {
-                self.changes >= fault.at
+            if fault.counts_only_writes {
+                self.writes >= fault.call_number
             } else {
-                self.calls >= fault.at
+                self.calls >= fault.call_number
             }
         })
     }

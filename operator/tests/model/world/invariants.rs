@@ -3,14 +3,18 @@
 use planner::etcd::Member;
 use serde_json::Value;
 
-use super::{NAMESPACE, World, is_ready, text};
+use crate::model::{
+    CLUSTER_NAME,
+    world::{World, is_ready, string_of},
+};
 
 impl World {
     /// Checks the invariants that hold at each tick.
-    pub(super) fn check(&mut self) {
+    pub(super) fn check_invariants(&mut self) {
         self.check_certificates();
-        self.check_calls();
+        self.check_url_schemes();
         self.check_restores();
+
         for id in self.clusters.keys().copied().collect::<Vec<_>>() {
             let cluster = &self.clusters[&id];
             let learners = cluster
@@ -23,23 +27,22 @@ impl World {
             }
             self.check_budget(id);
         }
+
         for service in self.store.all("services") {
             let selector = &service["spec"]["selector"];
-            let name = text(&service["metadata"]["name"]);
+            let name = string_of(&service["metadata"]["name"]);
             if name.ends_with("-client") && selector["cairn.dev/serving"] != "true" {
                 self.record_violation(format!("{name} selects more than voters"));
             }
         }
+
         for pod in self.store.all("pods") {
             if pod["metadata"]["labels"]["cairn.dev/serving"] == "true" {
-                let life = self.lives.get(&text(&pod["metadata"]["uid"]));
-                let runs = life.and_then(|life| life.runs);
-                let votes = runs.is_none_or(|(cluster, member)| {
-                    self.clusters[&cluster]
-                        .voters()
-                        .any(|voter| voter == member)
-                });
-                if !votes {
+                let process = self.processes.get(&string_of(&pod["metadata"]["uid"]));
+                let is_voter = process
+                    .and_then(|process| process.running_as)
+                    .is_none_or(|(cluster, member)| self.clusters[&cluster].is_voter(member));
+                if !is_voter {
                     self.record_violation("clients reach a learner".to_owned());
                 }
             }
@@ -48,9 +51,9 @@ impl World {
 
     /// Checks that a restarted member has transferred leadership, and that the others keep a quorum.
     pub(super) fn check_restart(&mut self, pod: &Value) {
-        let name = text(&pod["metadata"]["name"]);
-        let life = self.lives.get(&text(&pod["metadata"]["uid"]));
-        let Some((cluster, member)) = life.and_then(|life| life.runs) else {
+        let name = string_of(&pod["metadata"]["name"]);
+        let process = self.processes.get(&string_of(&pod["metadata"]["uid"]));
+        let Some((cluster, member)) = process.and_then(|process| process.running_as) else {
             return;
         };
         let voters = self.clusters[&cluster].voters().count();
@@ -58,15 +61,12 @@ impl World {
         if voters < 2 || leader.is_none() {
             return;
         }
+
         if leader == Some(member) {
             self.record_violation(format!("the leader {name} was restarted"));
         }
-        let others = self.running(cluster).len() - 1;
-        if self.clusters[&cluster]
-            .voters()
-            .any(|voter| voter == member)
-            && others <= voters / 2
-        {
+        let others = self.running_members(cluster).len() - 1;
+        if self.clusters[&cluster].is_voter(member) && others <= voters / 2 {
             self.record_violation(format!("the restart of {name} took the quorum"));
         }
     }
@@ -77,8 +77,9 @@ impl World {
         let &[name, plural, ..] = parts.as_slice() else {
             return;
         };
+
         if let (&http::Method::DELETE, "pods") = (method, plural) {
-            let pod = self.store.get("pods", NAMESPACE, name);
+            let pod = self.store.pod(name);
             let serves = |pod: &Value| {
                 pod["status"]["conditions"][0]["status"] == "True"
                     && pod["metadata"]["labels"]["cairn.dev/serving"] == "true"
@@ -87,6 +88,7 @@ impl World {
                 self.record_violation(format!("{name} serves and was deleted past its budget"));
             }
         }
+
         if *method != http::Method::DELETE
             || !matches!(
                 plural,
@@ -95,92 +97,107 @@ impl World {
         {
             return;
         }
+
         let member = name.strip_suffix("-wal").unwrap_or(name);
-        let claim = self.store.get("persistentvolumeclaims", NAMESPACE, member);
-        let claim = claim.map(|claim| text(&claim["metadata"]["uid"]));
-        let disk = claim.and_then(|uid| self.disks.get(&uid));
+        let disk = self
+            .store
+            .pvc(member)
+            .map(|pvc| string_of(&pvc["metadata"]["uid"]))
+            .and_then(|uid| self.disks.get(&uid));
         let Some((cluster, member)) = disk.and_then(|disk| disk.data) else {
             return;
         };
         if !self.archive.is_in_use(cluster) {
             return;
         }
+
         let members = self.clusters.get(&cluster).map(|cluster| &cluster.members);
-        if members.is_some_and(|members| members.iter().any(|line| line.id == member)) {
+        if members.is_some_and(|members| members.iter().any(|entry| entry.id == member)) {
             self.record_violation(format!("{plural} {name} of a member was deleted"));
         }
     }
 
     /// Checks that the messages in a cluster's status and events are readable for users.
-    pub(super) fn check_messages(&mut self, what: &str, object: &Value) {
+    pub(super) fn check_messages(&mut self, description: &str, object: &Value) {
         let status = &object["status"];
         let conditions = status["conditions"].as_array().into_iter().flatten();
         let members = status["members"].as_array().into_iter().flatten();
-        let said = conditions.chain(members).map(|item| &item["message"]);
-        let said = said.chain([&object["note"]]).filter_map(Value::as_str);
-        let wrong = said.filter_map(|said| Some(format!("{:?} in {said}", find_slip(said)?)));
-        let wrong: Vec<String> = wrong.collect();
-        if let Some(wrong) = wrong
-            .first()
-            .filter(|_| what.contains("etcdclusters") || what.contains("events"))
-        {
-            self.record_violation(format!("a message for people has {wrong}"));
+        let flaw = conditions
+            .chain(members)
+            .map(|item| &item["message"])
+            .chain([&object["note"]])
+            .filter_map(Value::as_str)
+            .find_map(|message| Some(format!("{:?} in {message}", find_formatting_flaw(message)?)));
+        let is_for_users = description.contains("etcdclusters") || description.contains("events");
+        if is_for_users && let Some(flaw) = flaw {
+            self.record_violation(format!("a message for users has {flaw}"));
         }
     }
 
     /// Checks that members reach each other at the URLs in etcd's member list, and that clients can use their schemes.
-    fn check_calls(&mut self) {
-        let mut wrong = Vec::new();
-        for life in self.lives.values() {
-            let Some((cluster, id)) = life.runs else {
+    fn check_url_schemes(&mut self) {
+        let mut violations = Vec::new();
+        for process in self.processes.values() {
+            let Some((cluster, id)) = process.running_as else {
                 continue;
             };
             let members = &self.clusters[&cluster].members;
-            let Some(line) = members.iter().find(|line| line.id == id) else {
+            let Some(entry) = members.iter().find(|entry| entry.id == id) else {
                 continue;
             };
-            let scheme = line.peer_urls[0].split(':').next().unwrap_or_default();
-            if !life.takes.contains(scheme) {
-                wrong.push(format!(
-                    "{} is called by {scheme}, and does not take it",
-                    line.name
+
+            let scheme = entry.peer_urls[0].split(':').next().unwrap_or_default();
+            if !process.schemes.contains(scheme) {
+                violations.push(format!(
+                    "{} has a peer URL with {scheme}, and does not listen for it",
+                    entry.name
                 ));
             }
-            let mut others = self.lives.values();
-            let bare = others.any(|other| {
-                other.runs.is_some_and(|(of, _)| of == cluster) && other.files.is_none()
-            });
-            if scheme == "https" && bare {
-                wrong.push(format!(
+
+            let has_peer_without_tls = self
+                .processes
+                .values()
+                .any(|other| other.is_member_of(cluster) && other.certificates.is_none());
+            if scheme == "https" && has_peer_without_tls {
+                violations.push(format!(
                     "a member without a certificate has to call {}",
-                    line.name
+                    entry.name
                 ));
             }
-            let mut used = self.clients.iter();
-            if let Some(scheme) = used.find(|scheme| !life.takes.contains(**scheme)) {
-                wrong.push(format!(
-                    "clients come by {scheme}, and {} is closed to them",
-                    line.name
+
+            let mut client_schemes = self.client_schemes.iter();
+            if let Some(scheme) = client_schemes.find(|scheme| !process.schemes.contains(**scheme))
+            {
+                violations.push(format!(
+                    "clients use {scheme}, and {} does not listen for it",
+                    entry.name
                 ));
             }
         }
-        if let Some(wrong) = wrong.pop() {
-            self.record_violation(wrong);
+
+        if let Some(violation) = violations.pop() {
+            self.record_violation(violation);
         }
     }
 
     /// Checks that a removed member is not the leader and no longer gets client traffic.
-    pub(super) fn check_removal(&mut self, member: &Member, leader: Option<u64>, left: usize) {
-        if leader == Some(member.id) && left > 0 {
+    pub(super) fn check_removal(
+        &mut self,
+        member: &Member,
+        leader: Option<u64>,
+        healthy_after: usize,
+    ) {
+        if leader == Some(member.id) && healthy_after > 0 {
             self.record_violation(format!("the leader {} was removed", member.name));
         }
-        let serving = self.store.all("pods").into_iter().any(|pod| {
-            let life = self.lives.get(&text(&pod["metadata"]["uid"]));
-            let runs = life.and_then(|life| life.runs);
-            runs.is_some_and(|(_, id)| id == member.id)
+        let is_serving = self.store.all("pods").into_iter().any(|pod| {
+            let process = self.processes.get(&string_of(&pod["metadata"]["uid"]));
+            process
+                .and_then(|process| process.running_as)
+                .is_some_and(|(_, id)| id == member.id)
                 && pod["metadata"]["labels"]["cairn.dev/serving"] == "true"
         });
-        if serving {
+        if is_serving {
             self.record_violation(format!("clients reach {} when it is removed", member.name));
         }
     }
@@ -188,18 +205,25 @@ impl World {
     /// Checks that a serving member is removed only if there are more voters than desired, or if its keys may be
     /// corrupt.
     pub(super) fn check_surplus(&mut self, cluster: u64, member: &Member) {
-        let Some(asked) = self
-            .cluster(crate::model::NAME)
+        let Some(desired) = self
+            .cluster(CLUSTER_NAME)
             .map(|object| object.spec.replicas)
         else {
             return;
         };
-        let own = &self.clusters[&cluster];
-        let (voters, wrong) = (own.voters().count(), &own.space.wrong);
-        let serves = !member.learner && self.running(cluster).contains(&member.id);
-        if serves && wrong.is_empty() && voters <= usize::try_from(asked).unwrap_or_default() {
-            let what = format!("{} served and left, one of {voters}", member.name);
-            self.record_violation(what);
+        let etcd_cluster = &self.clusters[&cluster];
+        let voters = etcd_cluster.voters().count();
+        let corrupt = &etcd_cluster.databases.corrupt_members;
+        let is_serving = !member.learner && self.running_members(cluster).contains(&member.id);
+        if is_serving
+            && corrupt.is_empty()
+            && voters <= usize::try_from(desired).unwrap_or_default()
+        {
+            let violation = format!(
+                "{} was removed while it served, as one of {voters} voters",
+                member.name
+            );
+            self.record_violation(violation);
         }
     }
 
@@ -207,62 +231,70 @@ impl World {
     pub(super) fn check_budget(&mut self, cluster: u64) {
         let voters: Vec<u64> = self.clusters[&cluster].voters().collect();
         // Ready pods of non-voters could satisfy the budget in place of voters.
-        let pods = self.store.all("pods").into_iter();
-        let others = pods.filter(|pod| {
-            let life = self.lives.get(&text(&pod["metadata"]["uid"]));
-            let runs = life.and_then(|life| life.runs);
-            let other = runs.is_some_and(|(of, id)| of == cluster && !voters.contains(&id));
-            other && is_ready(pod)
+        let ready_non_voters = self.store.all("pods").into_iter().filter(|pod| {
+            let process = self.processes.get(&string_of(&pod["metadata"]["uid"]));
+            let is_non_voter = process
+                .and_then(|process| process.running_as)
+                .is_some_and(|(cluster_id, id)| cluster_id == cluster && !voters.contains(&id));
+            is_non_voter && is_ready(pod)
         });
-        let (voters, others) = (voters.len(), others.count());
+        let voters = voters.len();
+        let ready_non_voters = ready_non_voters.count();
+
         // The invariant does not apply if the EtcdCluster is deleted.
         let uid = self.disks.values().find_map(|disk| {
-            let own = disk.data.is_some_and(|(of, _)| of == cluster);
+            let is_of_cluster = disk
+                .data
+                .is_some_and(|(cluster_id, _)| cluster_id == cluster);
             disk.identity
                 .as_ref()
-                .filter(|_| own)
+                .filter(|_| is_of_cluster)
                 .map(|identity| identity.cluster_uid.clone())
         });
-        let lives = self.store.all("etcdclusters");
-        let lives = lives
+        let exists = self
+            .store
+            .all("etcdclusters")
             .iter()
-            .any(|object| Some(text(&object["metadata"]["uid"])) == uid);
+            .any(|object| Some(string_of(&object["metadata"]["uid"])) == uid);
         // A hibernated cluster has no pod to evict.
-        let sets = self.store.all("statefulsets");
-        let asleep = sets.iter().all(|set| set["spec"]["replicas"] == 0);
-        if voters < 2 || !self.archive.is_in_use(cluster) || !lives || asleep {
+        let statefulsets = self.store.all("statefulsets");
+        let is_hibernated = statefulsets.iter().all(|set| set["spec"]["replicas"] == 0);
+        if voters < 2 || !self.archive.is_in_use(cluster) || !exists || is_hibernated {
             return;
         }
+
         let budgets = self.store.all("poddisruptionbudgets");
-        let least = budgets
+        let guaranteed = budgets
             .iter()
-            .filter_map(|budget| kept(budget, voters))
+            .filter_map(|budget| min_available(budget, voters))
             .max();
-        let quorum = (voters / 2 + 1 + others) as u64;
-        if least.is_none_or(|least| least < quorum) {
-            let what = format!(
-                "{voters} members vote, {others} others are ready and the budget keeps {least:?}"
+        let quorum = (voters / 2 + 1 + ready_non_voters) as u64;
+        if guaranteed.is_none_or(|guaranteed| guaranteed < quorum) {
+            let violation = format!(
+                "{voters} members vote, {ready_non_voters} others are ready and the budget keeps {guaranteed:?}"
             );
-            self.record_violation(what);
+            self.record_violation(violation);
         }
     }
 }
 
 /// Fragments that no user-facing message may contain: debug output of Rust types, and punctuation from careless
 /// concatenation.
-const SLIPS: [&str; 9] = [
+const FORMATTING_FLAWS: [&str; 9] = [
     "{ ", "Some(", "None", "Err(", "..", ". .", "  ", ": ;", "\n",
 ];
 
-/// The first of [`SLIPS`] that a message contains.
-pub fn find_slip(message: &str) -> Option<&'static str> {
-    let mut slips = SLIPS.into_iter();
-    slips.find(|slip| message.contains(slip))
+/// The first of [`FORMATTING_FLAWS`] that a message contains.
+pub fn find_formatting_flaw(message: &str) -> Option<&'static str> {
+    FORMATTING_FLAWS
+        .into_iter()
+        .find(|flaw| message.contains(flaw))
 }
 
 /// The number of pods that a PodDisruptionBudget keeps available, out of `pods`.
-pub(super) fn kept(budget: &Value, pods: usize) -> Option<u64> {
-    let most = budget["spec"]["maxUnavailable"].as_u64();
-    let least = most.map(|most| (pods as u64).saturating_sub(most));
-    least.or_else(|| budget["spec"]["minAvailable"].as_u64())
+pub(super) fn min_available(budget: &Value, pods: usize) -> Option<u64> {
+    let max_unavailable = budget["spec"]["maxUnavailable"].as_u64();
+    max_unavailable
+        .map(|max_unavailable| (pods as u64).saturating_sub(max_unavailable))
+        .or_else(|| budget["spec"]["minAvailable"].as_u64())
 }

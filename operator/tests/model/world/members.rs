@@ -13,69 +13,94 @@ use planner::{
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::{Fate, HashJob, PodProcess, World};
+use crate::model::world::{FaultKind, HashJob, PodProcess, World};
 
 /// Ticks that a defragmentation takes.
-const DEFRAGMENT: u64 = 2;
+const DEFRAGMENT_TICKS: u64 = 2;
 /// Ticks that members need to hash their keys.
-const SUM: u64 = 3;
+const HASH_TICKS: u64 = 3;
 /// Ticks that a learner needs to catch up.
-const CATCH_UP: u64 = 3;
+const CATCH_UP_TICKS: u64 = 3;
+
+/// The commit index of a member that has caught up, of one with a short log, and of a learner that has not caught up.
+const COMMIT_INDEX: u64 = 100;
+const SHORT_LOG_INDEX: u64 = 95;
+const LAGGING_INDEX: u64 = 10;
+/// The number of entries after the commit index, in a log that has any.
+const UNCOMMITTED_ENTRIES: u64 = 3;
 
 /// The members as the operator reaches them. A pod's address is its UID.
 #[derive(Clone)]
-pub struct Members {
+pub struct ModelEtcd {
     world: Arc<Mutex<World>>,
-    reach: ConnectionSettings,
+    connection: ConnectionSettings,
 }
 
-impl Members {
-    pub fn of(world: &Arc<Mutex<World>>) -> Self {
+impl ModelEtcd {
+    pub fn new(world: &Arc<Mutex<World>>) -> Self {
         Self {
             world: world.clone(),
-            reach: ConnectionSettings::default(),
+            connection: ConnectionSettings::default(),
         }
     }
 
     /// A server that does not serve yet accepts connections but does not respond.
-    async fn hang_until_timeout(&self, address: &str, limit: Duration) {
-        let serves = |life: &PodProcess| life.runs.is_some();
-        let waits = self.world.lock().lives.get(address).map(serves) == Some(false);
-        if waits {
-            sleep(limit).await;
+    async fn hang_until_timeout(&self, address: &str, timeout: Duration) {
+        let is_serving = |process: &PodProcess| process.running_as.is_some();
+        let is_starting = self.world.lock().processes.get(address).map(is_serving) == Some(false);
+        if is_starting {
+            sleep(timeout).await;
         }
+    }
+
+    /// Serves one call that changes nothing.
+    async fn read<T>(
+        &self,
+        description: &str,
+        serve: impl FnOnce(&mut World) -> Result<T, String> + Send,
+    ) -> Result<T, String> {
+        self.call(false, description, serve).await
+    }
+
+    /// Serves one call that changes the cluster.
+    async fn write<T>(
+        &self,
+        description: &str,
+        serve: impl FnOnce(&mut World) -> Result<T, String> + Send,
+    ) -> Result<T, String> {
+        self.call(true, description, serve).await
     }
 
     /// Serves one call, with its fault if it gets one.
     async fn call<T>(
         &self,
-        changes: bool,
-        what: &str,
+        is_write: bool,
+        description: &str,
         serve: impl FnOnce(&mut World) -> Result<T, String> + Send,
     ) -> Result<T, String> {
-        let fate = self.world.lock().register_call(changes, what);
-        match fate {
-            Fate::Normal => {
-                if changes {
+        let fault_kind = self.world.lock().register_call(is_write, description);
+        match fault_kind {
+            FaultKind::None => {
+                if is_write {
                     self.world
                         .lock()
-                        .changed(&format!("etcd {what}"), &Value::Null);
+                        .log_write(&format!("etcd {description}"), &Value::Null);
                 }
                 serve(&mut self.world.lock())
             }
-            Fate::Refuse(code) => Err(format!("injected {code}")),
-            Fate::Hang => futures::future::pending().await,
-            Fate::LoseAnswer => {
+            FaultKind::Refuse(code) => Err(format!("injected {code}")),
+            FaultKind::Hang => futures::future::pending().await,
+            FaultKind::LoseResponse => {
                 let _ = serve(&mut self.world.lock());
                 Err("the connection broke".to_owned())
             }
-            Fate::KillBefore => {
-                self.world.lock().kill();
+            FaultKind::KillOperatorBefore => {
+                self.world.lock().kill_operator();
                 futures::future::pending().await
             }
-            Fate::KillAfter => {
+            FaultKind::KillOperatorAfter => {
                 let _ = serve(&mut self.world.lock());
-                self.world.lock().kill();
+                self.world.lock().kill_operator();
                 futures::future::pending().await
             }
         }
@@ -85,16 +110,14 @@ impl Members {
 /// Finds a cluster with a quorum that has a voter at one of the addresses.
 fn find_quorum(
     world: &World,
-    reach: &ConnectionSettings,
+    connection: &ConnectionSettings,
     addresses: &[String],
 ) -> Result<u64, String> {
-    world.authenticate(reach)?;
+    world.authenticate(connection)?;
     for address in addresses {
-        if let Some((cluster, member)) = world.runs(reach, address)
+        if let Some((cluster, member)) = world.member_at(connection, address)
             && world.leader(cluster).is_some()
-            && world.clusters[&cluster]
-                .voters()
-                .any(|voter| voter == member)
+            && world.clusters[&cluster].is_voter(member)
         {
             return Ok(cluster);
         }
@@ -103,84 +126,91 @@ fn find_quorum(
 }
 
 /// The key hashes of members, by address.
-fn sums(world: &World, reach: &ConnectionSettings, addresses: &[String]) -> Hashes {
-    let sums = addresses.iter().filter_map(|address| {
-        let (cluster, member) = world.runs(reach, address)?;
-        let space = &world.clusters[&cluster].space;
-        let hash = Hash {
-            revision: space.revision,
-            compacted: space.compacted,
-            hash: space.hash(member),
-        };
-        Some((address.clone(), hash))
-    });
-    sums.collect()
+fn hashes_of(world: &World, connection: &ConnectionSettings, addresses: &[String]) -> Hashes {
+    addresses
+        .iter()
+        .filter_map(|address| {
+            let (cluster, member) = world.member_at(connection, address)?;
+            let databases = &world.clusters[&cluster].databases;
+            let hash = Hash {
+                revision: databases.revision,
+                compacted: databases.compacted,
+                hash: databases.hash(member),
+            };
+            Some((address.clone(), hash))
+        })
+        .collect()
 }
 
-impl Etcd for Members {
-    fn for_cluster(&self, reach: &ConnectionSettings) -> Self {
+impl Etcd for ModelEtcd {
+    fn for_cluster(&self, connection: &ConnectionSettings) -> Self {
         Self {
             world: self.world.clone(),
-            reach: reach.clone(),
+            connection: connection.clone(),
         }
     }
 
     async fn fetch_certificates(
         &self,
         address: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<PresentedCertificates, String> {
-        self.hang_until_timeout(address, limit).await;
-        self.call(false, "shows", |world| {
-            let life = world.lives.get(address).ok_or("cannot connect")?;
-            let files = life.files.as_ref().filter(|_| life.runs.is_some());
-            let files = files.ok_or("it says nothing yet")?;
-            Ok(files.shown(&self.reach, world.now()))
+        self.hang_until_timeout(address, timeout).await;
+        self.read("fetch certificates", |world| {
+            let process = world.processes.get(address).ok_or("cannot connect")?;
+            let certificates = process
+                .certificates
+                .as_ref()
+                .filter(|_| process.running_as.is_some())
+                .ok_or("the server has not started")?;
+            Ok(certificates.presented_to(&self.connection, world.now()))
         })
         .await
     }
 
     /// No step depends on the answer, so this call gets no faults.
     async fn fetch_clients(&self, _: &str, _: Duration) -> Result<Vec<Client>, String> {
-        let connected = self.world.lock().connected.clone();
+        let connected = self.world.lock().connected_clients.clone();
         connected.ok_or_else(|| "404 Not Found".to_owned())
     }
 
     async fn backup_report(&self, _: &str, _: Duration) -> Result<Report, String> {
-        self.call(false, "backup report", |world| Ok(world.backup_report()))
+        self.read("backup report", |world| Ok(world.backup_report()))
             .await
     }
 
-    async fn status(&self, address: &str, limit: Duration) -> Result<StatusReport, String> {
-        self.hang_until_timeout(address, limit).await;
-        self.call(false, "status", |world| {
-            let (cluster, member) = world.runs(&self.reach, address).ok_or("cannot connect")?;
-            world.authenticate(&self.reach)?;
-            let learner = !world.clusters[&cluster]
-                .voters()
-                .any(|voter| voter == member);
+    async fn status(&self, address: &str, timeout: Duration) -> Result<StatusReport, String> {
+        self.hang_until_timeout(address, timeout).await;
+        self.read("status", |world| {
+            let (cluster, member) = world
+                .member_at(&self.connection, address)
+                .ok_or("cannot connect")?;
+            world.authenticate(&self.connection)?;
+
+            let learner = !world.clusters[&cluster].is_voter(member);
             let committed = if learner && !world.has_caught_up(cluster, member) {
-                10
-            } else if world.is_among(&world.behind, cluster, member) {
-                95
+                LAGGING_INDEX
+            } else if world.is_among(&world.with_short_log, cluster, member) {
+                SHORT_LOG_INDEX
             } else {
-                100
+                COMMIT_INDEX
             };
-            let unknown = if world.is_among(&world.fuller, cluster, member) {
-                3
+            let uncommitted = if world.is_among(&world.with_uncommitted_entries, cluster, member) {
+                UNCOMMITTED_ENTRIES
             } else {
                 0
             };
-            let space = &world.clusters[&cluster].space;
+
+            let databases = &world.clusters[&cluster].databases;
             Ok(StatusReport {
                 cluster_id: cluster,
                 member_id: member,
                 leader: world.leader(cluster).unwrap_or_default(),
                 version: "3.7.3".to_owned(),
-                db_size: space.size(member) << 20,
-                db_in_use: space.in_use() << 20,
-                db_quota: world.lives[address].quota << 20,
-                revision: space.revision,
+                db_size: databases.size(member) << 20,
+                db_in_use: databases.in_use() << 20,
+                db_quota: world.processes[address].quota << 20,
+                revision: databases.revision,
                 learner,
                 raft_index: committed,
                 raft_term: 2,
@@ -188,11 +218,11 @@ impl Etcd for Members {
                 snapshot_room: None,
                 last_entry: Some(Entry {
                     term: 2,
-                    index: committed + unknown,
+                    index: committed + uncommitted,
                 }),
-                storage: world.clusters[&cluster].level.form(),
-                downgrade_target: world.clusters[&cluster].level.goal(),
-                errors: space
+                storage: world.clusters[&cluster].version.storage_version(),
+                downgrade_target: world.clusters[&cluster].version.downgrade_target(),
+                errors: databases
                     .alarms
                     .iter()
                     .map(|alarm| format!("memberID:{}  alarm:{:?}", alarm.member, alarm.kind))
@@ -203,17 +233,17 @@ impl Etcd for Members {
     }
 
     async fn members(&self, addresses: &[String]) -> Result<Vec<Member>, String> {
-        self.call(false, "members", |world| {
-            let cluster = find_quorum(world, &self.reach, addresses)?;
+        self.read("members", |world| {
+            let cluster = find_quorum(world, &self.connection, addresses)?;
             Ok(world.clusters[&cluster].members.clone())
         })
         .await
     }
 
     async fn is_auth_enabled(&self, addresses: &[String]) -> Result<bool, String> {
-        self.call(false, "authenticates", |world| {
-            find_quorum(world, &self.reach, addresses)?;
-            Ok(world.authenticates)
+        self.read("auth status", |world| {
+            find_quorum(world, &self.connection, addresses)?;
+            Ok(world.is_auth_enabled)
         })
         .await
     }
@@ -223,24 +253,30 @@ impl Etcd for Members {
         addresses: &[String],
         peer_url: &str,
     ) -> Result<CallOutcome, String> {
-        self.call(true, &format!("add {peer_url}"), |world| {
-            let cluster = find_quorum(world, &self.reach, addresses)?;
-            let running = world.running(cluster);
+        self.write(&format!("add {peer_url}"), |world| {
+            let cluster = find_quorum(world, &self.connection, addresses)?;
+            let running = world.running_members(cluster);
             let id = world.allocate_id();
-            let members = &mut world.clusters.get_mut(&cluster).ok_or("gone")?.members;
+            let members = &mut world.clusters.get_mut(&cluster).ok_or("not found")?.members;
             if members.iter().any(|member| member.peer_urls[0] == peer_url) {
                 return Ok(CallOutcome::Done);
             }
+
             let voters = members.iter().filter(|member| !member.learner);
-            let (up, voters) = voters.fold((0, 0_usize), |(up, voters), member| {
-                (up + usize::from(running.contains(&member.id)), voters + 1)
-            });
+            let (running_voters, voters) =
+                voters.fold((0, 0_usize), |(running_voters, voters), member| {
+                    (
+                        running_voters + usize::from(running.contains(&member.id)),
+                        voters + 1,
+                    )
+                });
             // etcd's rule: the connected members must be a quorum of the cluster with one more voter.
-            let few = voters > 1 && up < voters.div_ceil(2) + 1;
+            let lacks_quorum = voters > 1 && running_voters < voters.div_ceil(2) + 1;
             let learners = members.iter().filter(|member| member.learner).count();
-            if few || learners >= 2 {
+            if lacks_quorum || learners >= 2 {
                 return Ok(CallOutcome::NotYet);
             }
+
             members.push(Member {
                 id,
                 name: String::new(),
@@ -253,15 +289,15 @@ impl Etcd for Members {
     }
 
     async fn promote(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
-        self.call(true, &format!("promote {id}"), |world| {
-            let cluster = find_quorum(world, &self.reach, addresses)?;
-            let up = world.has_caught_up(cluster, id);
-            let members = &mut world.clusters.get_mut(&cluster).ok_or("gone")?.members;
+        self.write(&format!("promote {id}"), |world| {
+            let cluster = find_quorum(world, &self.connection, addresses)?;
+            let has_caught_up = world.has_caught_up(cluster, id);
+            let members = &mut world.clusters.get_mut(&cluster).ok_or("not found")?.members;
             let member = members
                 .iter_mut()
                 .find(|member| member.id == id)
                 .ok_or("no such member")?;
-            if member.learner && !up {
+            if member.learner && !has_caught_up {
                 return Ok(CallOutcome::NotYet);
             }
             member.learner = false;
@@ -279,36 +315,45 @@ impl Etcd for Members {
         id: u64,
         peer_url: &str,
     ) -> Result<CallOutcome, String> {
-        self.call(true, &format!("call {id} by {peer_url}"), |world| {
-            let cluster = find_quorum(world, &self.reach, addresses)?;
-            let members = &mut world.clusters.get_mut(&cluster).ok_or("gone")?.members;
-            let member = members.iter_mut().find(|member| member.id == id);
-            member.ok_or("no such member")?.peer_urls = vec![peer_url.to_owned()];
-            Ok(CallOutcome::Done)
-        })
+        self.write(
+            &format!("set the peer URL of {id} to {peer_url}"),
+            |world| {
+                let cluster = find_quorum(world, &self.connection, addresses)?;
+                let members = &mut world.clusters.get_mut(&cluster).ok_or("not found")?.members;
+                members
+                    .iter_mut()
+                    .find(|member| member.id == id)
+                    .ok_or("no such member")?
+                    .peer_urls = vec![peer_url.to_owned()];
+                Ok(CallOutcome::Done)
+            },
+        )
         .await
     }
 
     async fn remove(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
-        self.call(true, &format!("remove {id}"), |world| {
-            let cluster = find_quorum(world, &self.reach, addresses)?;
-            let running = world.running(cluster);
+        self.write(&format!("remove {id}"), |world| {
+            let cluster = find_quorum(world, &self.connection, addresses)?;
+            let running = world.running_members(cluster);
             let leader = world.leader(cluster);
-            let members = &world.clusters.get(&cluster).ok_or("gone")?.members;
+            let members = &world.clusters.get(&cluster).ok_or("not found")?.members;
             let Some(member) = members.iter().find(|member| member.id == id).cloned() else {
                 return Ok(CallOutcome::Done);
             };
+
             let voters = members.iter().filter(|member| !member.learner).count();
-            let up = |member: &&Member| !member.learner && running.contains(&member.id);
-            let healthy = members.iter().filter(up).count();
+            let is_running_voter =
+                |member: &&Member| !member.learner && running.contains(&member.id);
+            let healthy = members.iter().filter(is_running_voter).count();
             // etcd's rule: the connected members must be a quorum without this one.
-            let left = healthy - usize::from(running.contains(&id) && !member.learner);
-            if !member.learner && running.contains(&id) && left < 1 + (voters - 1) / 2 {
+            let healthy_after = healthy - usize::from(running.contains(&id) && !member.learner);
+            if !member.learner && running.contains(&id) && healthy_after < 1 + (voters - 1) / 2 {
                 return Ok(CallOutcome::NotYet);
             }
-            world.check_removal(&member, leader, left);
+
+            world.check_removal(&member, leader, healthy_after);
             world.check_surplus(cluster, &member);
-            let members = &mut world.clusters.get_mut(&cluster).ok_or("gone")?.members;
+            let members = &mut world.clusters.get_mut(&cluster).ok_or("not found")?.members;
             members.retain(|member| member.id != id);
             // Its pod stays Ready for a while.
             world.check_budget(cluster);
@@ -321,52 +366,59 @@ impl Etcd for Members {
     }
 
     async fn defragment(&self, address: &str) -> Result<CallOutcome, String> {
-        let serve = |world: &mut World| world.defragment(&self.reach, address);
-        self.call(true, "defragment", serve).await
+        let serve = |world: &mut World| world.defragment(&self.connection, address);
+        self.write("defragment", serve).await
     }
 
     async fn move_leader(&self, leader: &str, to: u64) -> Result<CallOutcome, String> {
-        self.call(true, &format!("transfer leadership to {to}"), |world| {
-            let (cluster, member) = world.runs(&self.reach, leader).ok_or("cannot connect")?;
+        self.write(&format!("transfer leadership to {to}"), |world| {
+            let (cluster, member) = world
+                .member_at(&self.connection, leader)
+                .ok_or("cannot connect")?;
             if world.leader(cluster) != Some(member) {
                 return Ok(CallOutcome::NotYet);
             }
-            let running = world.running(cluster);
-            let cluster = world.clusters.get_mut(&cluster).ok_or("gone")?;
+            let running = world.running_members(cluster);
+            let cluster = world.clusters.get_mut(&cluster).ok_or("not found")?;
             if !cluster.voters().any(|voter| voter == to) || !running.contains(&to) {
                 return Err("bad leader transferee".to_owned());
             }
             let mut members = cluster.members.iter();
-            if members.any(|line| line.id == to && world.unfit.contains(&line.name)) {
+            if members
+                .any(|entry| entry.id == to && world.failing_transferees.contains(&entry.name))
+            {
                 return Ok(CallOutcome::NotYet);
             }
-            cluster.chosen = Some(to);
+            cluster.transferee = Some(to);
             Ok(CallOutcome::Done)
         })
         .await
     }
 
     async fn alarms(&self, addresses: &[String]) -> Result<Vec<Alarm>, String> {
-        self.call(false, "alarms", |world| {
-            let cluster = find_quorum(world, &self.reach, addresses)?;
-            let alarms = world.clusters[&cluster].space.alarms.iter();
+        self.read("alarms", |world| {
+            let cluster = find_quorum(world, &self.connection, addresses)?;
+            let alarms = world.clusters[&cluster].databases.alarms.iter();
             Ok(alarms.copied().collect())
         })
         .await
     }
 
     async fn disarm(&self, addresses: &[String], alarm: Alarm) -> Result<CallOutcome, String> {
-        self.call(true, &format!("disarm {alarm:?}"), |world| {
-            let cluster = find_quorum(world, &self.reach, addresses)?;
+        self.write(&format!("disarm {alarm:?}"), |world| {
+            let cluster = find_quorum(world, &self.connection, addresses)?;
             let quotas = world.quotas(cluster);
-            let cluster = world.clusters.get_mut(&cluster).ok_or("gone")?;
-            let wrong = &cluster.space.wrong;
-            let early = match alarm.kind {
-                AlarmKind::Corrupt => cluster.members.iter().any(|line| wrong.contains(&line.id)),
+            let cluster = world.clusters.get_mut(&cluster).ok_or("not found")?;
+            let corrupt = &cluster.databases.corrupt_members;
+            let is_too_early = match alarm.kind {
+                AlarmKind::Corrupt => cluster
+                    .members
+                    .iter()
+                    .any(|entry| corrupt.contains(&entry.id)),
                 AlarmKind::NoSpace => cluster.is_full(&quotas),
             };
-            cluster.space.alarms.remove(&alarm);
-            if early {
+            cluster.databases.alarms.remove(&alarm);
+            if is_too_early {
                 world.record_violation(format!("{alarm:?} was disarmed too early"));
             }
             Ok(CallOutcome::Done)
@@ -379,36 +431,36 @@ impl Etcd for Members {
         addresses: &[String],
         to: Option<&str>,
     ) -> Result<CallOutcome, String> {
-        self.call(true, &format!("go down to {to:?}"), |world| {
-            let cluster = find_quorum(world, &self.reach, addresses)?;
-            let cluster = world.clusters.get_mut(&cluster).ok_or("gone")?;
-            cluster.level.set_downgrade(to)
+        self.write(&format!("downgrade to {to:?}"), |world| {
+            let cluster = find_quorum(world, &self.connection, addresses)?;
+            let cluster = world.clusters.get_mut(&cluster).ok_or("not found")?;
+            cluster.version.set_downgrade(to)
         })
         .await
     }
 
     async fn compact(&self, addresses: &[String], revision: i64) -> Result<CallOutcome, String> {
-        self.call(true, &format!("compact {revision}"), |world| {
-            let cluster = find_quorum(world, &self.reach, addresses)?;
-            let cluster = world.clusters.get_mut(&cluster).ok_or("gone")?;
-            if revision > cluster.space.revision {
+        self.write(&format!("compact {revision}"), |world| {
+            let cluster = find_quorum(world, &self.connection, addresses)?;
+            let cluster = world.clusters.get_mut(&cluster).ok_or("not found")?;
+            if revision > cluster.databases.revision {
                 return Err("a future revision".to_owned());
             }
-            let mut alarms = cluster.space.alarms.iter();
+            let mut alarms = cluster.databases.alarms.iter();
             if alarms.any(|alarm| alarm.kind == AlarmKind::Corrupt) {
                 return Err("corrupt cluster".to_owned());
             }
             let members: Vec<u64> = cluster.members.iter().map(|member| member.id).collect();
-            cluster.space.compact(revision, &members);
+            cluster.databases.compact(revision, &members);
             Ok(CallOutcome::Done)
         })
         .await
     }
 
     async fn is_compacted(&self, addresses: &[String], revision: i64) -> Result<bool, String> {
-        self.call(false, "is compacted", |world| {
-            let cluster = find_quorum(world, &self.reach, addresses)?;
-            Ok(world.clusters[&cluster].space.compacted >= revision)
+        self.read("is compacted", |world| {
+            let cluster = find_quorum(world, &self.connection, addresses)?;
+            Ok(world.clusters[&cluster].databases.compacted >= revision)
         })
         .await
     }
@@ -418,22 +470,22 @@ impl Etcd for Members {
         addresses: &[String],
         alarms: &[Alarm],
     ) -> Result<Option<Hashes>, String> {
-        self.call(false, "hashes", |world| {
-            let same = |known: &HashJob| known.addresses == addresses && known.alarms == alarms;
-            let known = world.summing.take().filter(|(known, _)| same(known));
-            let (known, until) = known.unwrap_or_else(|| {
-                let begun = HashJob {
+        self.read("hashes", |world| {
+            let is_same_job = |job: &HashJob| job.addresses == addresses && job.alarms == alarms;
+            let job = world.hash_job.take().filter(|(job, _)| is_same_job(job));
+            let (job, until) = job.unwrap_or_else(|| {
+                let new_job = HashJob {
                     addresses: addresses.to_vec(),
                     alarms: alarms.to_vec(),
-                    sums: sums(world, &self.reach, addresses),
+                    hashes: hashes_of(world, &self.connection, addresses),
                 };
-                (begun, world.tick + SUM)
+                (new_job, world.tick + HASH_TICKS)
             });
             if world.tick < until {
-                world.summing = Some((known, until));
+                world.hash_job = Some((job, until));
                 return Ok(None);
             }
-            Ok(Some(known.sums))
+            Ok(Some(job.hashes))
         })
         .await
     }
@@ -443,49 +495,57 @@ impl World {
     /// Defragments a member, and checks that the operator was allowed to request it.
     fn defragment(
         &mut self,
-        reach: &ConnectionSettings,
+        connection: &ConnectionSettings,
         address: &str,
     ) -> Result<CallOutcome, String> {
-        let (cluster, member) = self.runs(reach, address).ok_or("cannot connect")?;
-        let running = self.running(cluster);
-        let leads = self.leader(cluster) == Some(member);
-        let own = &self.clusters[&cluster];
-        let members = &own.members;
-        let line = members.iter().find(|line| line.id == member);
-        let line = line.ok_or("gone")?;
-        let name = line.name.clone();
+        let (cluster, member) = self
+            .member_at(connection, address)
+            .ok_or("cannot connect")?;
+        let running = self.running_members(cluster);
+        let is_leader = self.leader(cluster) == Some(member);
+        let etcd_cluster = &self.clusters[&cluster];
+        let members = &etcd_cluster.members;
+        let entry = members
+            .iter()
+            .find(|entry| entry.id == member)
+            .ok_or("not found")?;
+        let name = entry.name.clone();
         // A learner cannot take over leadership.
-        let (alone, learner) = (own.voters().count() == 1, line.learner);
-        let well = members.iter().all(|line| running.contains(&line.id));
+        let is_only_voter = etcd_cluster.voters().count() == 1;
+        let is_learner = entry.learner;
+        let are_all_running = members.iter().all(|entry| running.contains(&entry.id));
         // During a NOSPACE alarm no client writes, and a member serves reads while it is defragmented. So a missing
         // member must not delay the return of writes.
-        let mut alarms = own.space.alarms.iter();
-        let may = well || alarms.any(|alarm| alarm.kind == AlarmKind::NoSpace);
-        let busy = self.defragmenting.filter(|(_, until)| self.tick < *until);
-        for (broken, what) in [
-            (learner, "without a vote"),
-            (leads && !alone, "while it leads"),
-            (!may, "while another one is down"),
+        let mut alarms = etcd_cluster.databases.alarms.iter();
+        let can_spare_member =
+            are_all_running || alarms.any(|alarm| alarm.kind == AlarmKind::NoSpace);
+
+        let in_progress = self.defragmenting.filter(|(_, until)| self.tick < *until);
+        for (is_violated, circumstance) in [
+            (is_learner, "without a vote"),
+            (is_leader && !is_only_voter, "while it leads"),
+            (!can_spare_member, "while another one is down"),
             (
-                busy.is_some_and(|(other, _)| other != member),
+                in_progress.is_some_and(|(other, _)| other != member),
                 "beside another one",
             ),
         ] {
-            if broken {
-                self.record_violation(format!("{name} was defragmented {what}"));
+            if is_violated {
+                self.record_violation(format!("{name} was defragmented {circumstance}"));
             }
         }
+
         match self.defragmenting {
-            Some((same, until)) if same == member && self.tick >= until => {
+            Some((current, until)) if current == member && self.tick >= until => {
                 self.defragmenting = None;
                 if let Some(cluster) = self.clusters.get_mut(&cluster) {
-                    cluster.space.defragment(member);
+                    cluster.databases.defragment(member);
                 }
                 Ok(CallOutcome::Done)
             }
-            Some((same, _)) if same == member => Ok(CallOutcome::NotYet),
+            Some((current, _)) if current == member => Ok(CallOutcome::NotYet),
             _ => {
-                self.defragmenting = Some((member, self.tick + DEFRAGMENT));
+                self.defragmenting = Some((member, self.tick + DEFRAGMENT_TICKS));
                 Ok(CallOutcome::NotYet)
             }
         }
@@ -493,24 +553,28 @@ impl World {
 
     fn has_caught_up(&self, cluster: u64, member: u64) -> bool {
         let members = &self.clusters[&cluster].members;
-        let slow = members
+        let is_lagging = members
             .iter()
-            .any(|line| line.id == member && self.slow.contains(&line.name));
-        if slow {
+            .any(|entry| entry.id == member && self.lagging_learners.contains(&entry.name));
+        if is_lagging {
             return false;
         }
-        let mut lives = self.lives.values();
-        lives.any(|life| life.runs == Some((cluster, member)) && self.tick >= life.since + CATCH_UP)
+        self.processes.values().any(|process| {
+            process.running_as == Some((cluster, member))
+                && self.tick >= process.started_at_tick + CATCH_UP_TICKS
+        })
     }
 
     fn is_among(&self, names: &BTreeSet<String>, cluster: u64, member: u64) -> bool {
-        let mut members = self.clusters[&cluster].members.iter();
-        members.any(|line| line.id == member && names.contains(&line.name))
+        self.clusters[&cluster]
+            .members
+            .iter()
+            .any(|entry| entry.id == member && names.contains(&entry.name))
     }
 
     /// With authentication enabled, only a client certificate identifies the operator.
-    fn authenticate(&self, reach: &ConnectionSettings) -> Result<(), String> {
-        if self.authenticates && !reach.is_secure() {
+    fn authenticate(&self, connection: &ConnectionSettings) -> Result<(), String> {
+        if self.is_auth_enabled && !connection.is_secure() {
             Err("etcdserver: user name is empty".to_owned())
         } else {
             Ok(())
@@ -518,13 +582,17 @@ impl World {
     }
 
     /// The member at an address, if it accepts the operator's connection.
-    fn runs(&self, reach: &ConnectionSettings, address: &str) -> Option<(u64, u64)> {
-        let life = self.lives.get(address)?;
-        let taken = match (reach.is_secure(), &life.files) {
-            (true, Some(files)) => life.takes.contains("https") && files.takes(reach, self.now()),
+    fn member_at(&self, connection: &ConnectionSettings, address: &str) -> Option<(u64, u64)> {
+        let process = self.processes.get(address)?;
+        let accepts_scheme = match (connection.is_secure(), &process.certificates) {
+            (true, Some(certificates)) => {
+                process.schemes.contains("https") && certificates.accepts(connection, self.now())
+            }
             (true, None) => false,
-            (false, _) => life.takes.contains("http"),
+            (false, _) => process.schemes.contains("http"),
         };
-        life.runs.filter(|_| taken && !life.cut && !life.closed)
+        process
+            .running_as
+            .filter(|_| accepts_scheme && !process.is_partitioned && !process.blocks_operator)
     }
 }

@@ -2,34 +2,38 @@
 
 use std::collections::BTreeSet;
 
-use contract::{Action, Decision, Disk as Held, Identity, Pod, Record, Refusal, decide_start};
+use contract::{
+    Action, Decision, Disk as DiskContent, Identity, Pod, Record, Refusal, decide_start,
+};
 use planner::etcd::Member;
 use serde_json::{Value, json};
 
-use crate::model::level::Level;
-
-use super::{Cluster, Disk, NAMESPACE, World, claim_of, kubelets::flag, text};
+use crate::model::world::{
+    Cluster, Disk, NAMESPACE, World, data_pvc_of, kubelets::flag_value, string_of,
+    version::ClusterVersion,
+};
 
 impl World {
     /// Starts the server of a pod.
-    pub(super) fn start(&mut self, pod: &Value, uid: &str, claim_uid: &str) {
+    pub(super) fn start_server(&mut self, pod: &Value, uid: &str, pvc_uid: &str) {
         let environment = pod["spec"]["containers"][0]["env"]
             .as_array()
             .cloned()
             .unwrap_or_default();
         let cluster_uid = environment
             .iter()
-            .find(|set| set["name"] == "CAIRN_CLUSTER_UID");
-        let own = Pod {
+            .find(|variable| variable["name"] == "CAIRN_CLUSTER_UID");
+        let guarded_pod = Pod {
             uid: uid.to_owned(),
             cluster_uid: cluster_uid
-                .map(|set| text(&set["value"]))
+                .map(|variable| string_of(&variable["value"]))
                 .unwrap_or_default(),
-            member: claim_of(pod),
+            member: data_pvc_of(pod),
         };
-        let wal = self.wal_uid(pod);
-        let is_unmountable = wal.is_none() && flag(pod, "wal-dir").is_some();
-        let disk = self.disks.entry(claim_uid.to_owned()).or_default();
+
+        let wal = self.wal_pvc_uid(pod);
+        let is_unmountable = wal.is_none() && flag_value(pod, "wal-dir").is_some();
+        let disk = self.disks.entry(pvc_uid.to_owned()).or_default();
         if disk.data.is_none() {
             disk.wal.clone_from(&wal);
         }
@@ -38,207 +42,243 @@ impl World {
             return;
         }
         if disk.wal != wal {
-            self.record_violation(format!("{} starts with another WAL", own.member));
+            self.record_violation(format!("{} starts with another WAL", guarded_pod.member));
         }
-        let held = Held {
+
+        let content = DiskContent {
             data: disk.data.is_some(),
             identity: disk.identity.clone(),
         };
-        let Some(life) = self.lives.get(uid).cloned() else {
+        let Some(process) = self.processes.get(uid).cloned() else {
             return;
         };
-        let record = life.mounted.as_ref();
-        let used = record.is_some_and(|record| life.marks.contains(&record.record_id));
-        let decision = decide_start(&held, record, used, &own);
-        let removed = disk.data.is_some_and(|(cluster, member)| {
+        let record = process.mounted_record.as_ref();
+        let is_record_used =
+            record.is_some_and(|record| process.used_record_ids.contains(&record.record_id));
+        let decision = decide_start(&content, record, is_record_used, &guarded_pod);
+
+        let is_removed = disk.data.is_some_and(|(cluster, member)| {
             let members = self.clusters.get(&cluster).map(|cluster| &cluster.members);
-            members.is_some_and(|members| members.iter().all(|line| line.id != member))
+            members.is_some_and(|members| members.iter().all(|entry| entry.id != member))
         });
-        let given_up = disk
+        let is_discarded = disk
             .data
-            .is_some_and(|(_, member)| self.given_up.contains(&member));
-        if decision == Decision::Run && given_up {
+            .is_some_and(|(_, member)| self.discarded.contains(&member));
+        if decision == Decision::Run && is_discarded {
             // With the other discarded members, it could form the old cluster again.
-            self.record_violation(format!("{} was discarded and runs again", own.member));
+            self.record_violation(format!(
+                "{} was discarded and runs again",
+                guarded_pod.member
+            ));
         }
         let decision = match decision {
-            Decision::Run if removed => Decision::Refuse(Refusal::Removed),
+            Decision::Run if is_removed => Decision::Refuse(Refusal::Removed),
             other => other,
         };
+
         match decision {
-            Decision::Run => self.run(uid, disk.data),
-            Decision::Force(record) => self.force(uid, claim_uid, record),
+            Decision::Run => self.run_member(uid, disk.data),
+            Decision::Force(record) => self.force_new_cluster(uid, pvc_uid, record),
             Decision::Begin => {
                 if let Some(record) = record {
-                    let url = flag(pod, "initial-advertise-peer-urls");
-                    let line = format!("{}={}", own.member, url.unwrap_or_default());
-                    if !record.initial_cluster.split(',').any(|other| other == line) {
-                        self.record_violation(format!("a record has another URL than {line}"));
+                    let url = flag_value(pod, "initial-advertise-peer-urls");
+                    let own_entry = format!("{}={}", guarded_pod.member, url.unwrap_or_default());
+                    if !record
+                        .initial_cluster
+                        .split(',')
+                        .any(|other| other == own_entry)
+                    {
+                        self.record_violation(format!("a record has another URL than {own_entry}"));
                         return;
                     }
-                    self.begin(record, &own, claim_uid);
+                    self.initialize_member(record, &guarded_pod, pvc_uid);
                 }
             }
             Decision::Wait(_) => {}
             Decision::Refuse(refusal) => {
-                let said = serde_json::to_string(&refusal.termination()).unwrap_or_default();
+                let message = serde_json::to_string(&refusal.termination()).unwrap_or_default();
                 let code = refusal.exit_code();
-                self.store
-                    .change("pods", NAMESPACE, &text(&pod["metadata"]["name"]), |pod| {
-                        pod["status"]["ended"] = json!({ "exitCode": code, "message": said });
-                    });
+                self.store.change(
+                    "pods",
+                    NAMESPACE,
+                    &string_of(&pod["metadata"]["name"]),
+                    |pod| {
+                        pod["status"]["ended"] = json!({ "exitCode": code, "message": message });
+                    },
+                );
             }
         }
     }
 
-    fn run(&mut self, uid: &str, data: Option<(u64, u64)>) {
+    fn run_member(&mut self, uid: &str, ids: Option<(u64, u64)>) {
         let tick = self.tick;
-        let release = self.lives.get(uid).map(|life| life.release);
-        let level = data.map(|(cluster, _)| self.clusters[&cluster].level.clone());
-        if release
-            .zip(level.as_ref())
-            .is_some_and(|(own, level)| !level.admits(own))
-        {
-            self.record_violation(format!("a server of etcd {release:?} starts at {level:?}"));
+        let etcd_version = self.processes.get(uid).map(|process| process.etcd_version);
+        let cluster_version = ids.map(|(cluster, _)| self.clusters[&cluster].version.clone());
+        if etcd_version.zip(cluster_version.as_ref()).is_some_and(
+            |(server_version, cluster_version)| !cluster_version.admits(server_version),
+        ) {
+            self.record_violation(format!(
+                "a server of etcd {etcd_version:?} starts at {cluster_version:?}"
+            ));
             return;
         }
-        if let Some(life) = self.lives.get_mut(uid) {
-            life.runs = data;
-            life.since = tick;
+        if let Some(process) = self.processes.get_mut(uid) {
+            process.running_as = ids;
+            process.started_at_tick = tick;
         }
     }
 
     /// Forces a new cluster from one member's data.
-    fn force(&mut self, uid: &str, claim_uid: &str, record: String) {
-        let disk = self.disks.entry(claim_uid.to_owned()).or_default();
+    fn force_new_cluster(&mut self, uid: &str, pvc_uid: &str, record: String) {
+        let disk = self.disks.entry(pvc_uid.to_owned()).or_default();
         let (Some((cluster, member)), Some(identity)) = (disk.data, &mut disk.identity) else {
             return;
         };
         identity.last_record_id = Some(record);
-        let data = disk.data;
-        let mut lives = self.lives.values().filter_map(|life| life.runs);
-        let others = lives.any(|(of, id)| of == cluster && id != member);
-        if others && !self.splits {
+        let ids = disk.data;
+
+        let do_others_run = self
+            .processes
+            .values()
+            .filter_map(|process| process.running_as)
+            .any(|(cluster_id, id)| cluster_id == cluster && id != member);
+        if do_others_run && !self.accepts_split_brain {
             self.record_violation("a member forced a new cluster while others run".to_owned());
         }
+
         if let Some(cluster) = self.clusters.get_mut(&cluster) {
-            let (own, others) = std::mem::take(&mut cluster.members)
+            let (survivor, others) = std::mem::take(&mut cluster.members)
                 .into_iter()
-                .partition(|line| line.id == member);
-            cluster.members = own;
+                .partition(|entry| entry.id == member);
+            cluster.members = survivor;
             let others: Vec<Member> = others;
             if others.is_empty() {
                 // A second force could lose what was written after the first.
-                self.broken
+                self.violations
                     .push("a member forced a new cluster twice".to_owned());
             }
-            self.given_up.extend(others.iter().map(|line| line.id));
+            self.discarded.extend(others.iter().map(|entry| entry.id));
         }
-        self.run(uid, data);
+        self.run_member(uid, ids);
     }
 
-    fn begin(&mut self, record: &Record, own: &Pod, claim_uid: &str) {
-        let listed: Vec<(String, String)> = record
+    fn initialize_member(&mut self, record: &Record, pod: &Pod, pvc_uid: &str) {
+        let initial_cluster: Vec<(String, String)> = record
             .initial_cluster
             .split(',')
             .filter_map(|pair| pair.split_once('='))
             .map(|(name, url)| (name.to_owned(), url.to_owned()))
             .collect();
-        let Some(url) = listed
+        let Some(url) = initial_cluster
             .iter()
-            .find(|(name, _)| *name == own.member)
+            .find(|(name, _)| *name == pod.member)
             .map(|(_, url)| url.clone())
         else {
-            self.record_violation(format!("the record of {} does not name it", own.member));
+            self.record_violation(format!("the record of {} does not name it", pod.member));
             return;
         };
-        let data = match record.action {
-            Action::New => self.found(record, own, url),
-            _ => self.join(&listed, own, &url),
+
+        let ids = match record.action {
+            Action::New => self.bootstrap_cluster(record, pod, url),
+            _ => self.join_cluster(&initial_cluster, pod, &url),
         };
-        let Some(data) = data else { return };
-        let wal = self.disks.get(claim_uid).and_then(|disk| disk.wal.clone());
+        let Some(ids) = ids else { return };
+
+        let wal = self.disks.get(pvc_uid).and_then(|disk| disk.wal.clone());
         self.disks.insert(
-            claim_uid.to_owned(),
+            pvc_uid.to_owned(),
             Disk {
                 wal,
                 identity: Some(Identity {
-                    cluster_uid: own.cluster_uid.clone(),
-                    member: own.member.clone(),
-                    cluster_id: Some(format!("{:x}", data.0)),
+                    cluster_uid: pod.cluster_uid.clone(),
+                    member: pod.member.clone(),
+                    cluster_id: Some(format!("{:x}", ids.0)),
                     last_record_id: Some(record.record_id.clone()),
                     begun: record.bootstrap_settings(),
                     forcing: None,
                 }),
-                data: Some(data),
+                data: Some(ids),
             },
         );
-        if let Some(life) = self.lives.get_mut(&own.uid) {
-            life.marks.insert(record.record_id.clone());
+
+        if let Some(process) = self.processes.get_mut(&pod.uid) {
+            process.used_record_ids.insert(record.record_id.clone());
         }
-        self.run(&own.uid, Some(data));
+        self.run_member(&pod.uid, Some(ids));
     }
 
-    fn found(&mut self, record: &Record, own: &Pod, url: String) -> Option<(u64, u64)> {
-        let count = self.founded.entry(own.cluster_uid.clone()).or_default();
+    fn bootstrap_cluster(&mut self, record: &Record, pod: &Pod, url: String) -> Option<(u64, u64)> {
+        let count = self.bootstraps.entry(pod.cluster_uid.clone()).or_default();
         *count += 1;
         if *count > 1 {
-            let what = format!("a second cluster was founded for {}", own.cluster_uid);
-            self.record_violation(what);
+            let violation = format!("a second cluster was bootstrapped for {}", pod.cluster_uid);
+            self.record_violation(violation);
         }
-        if !record.token.contains(&own.cluster_uid) {
+        if !record.token.contains(&pod.cluster_uid) {
             self.record_violation("the token could be another cluster's".to_owned());
         }
-        let (cluster, member) = (self.allocate_id(), self.allocate_id());
-        let release = self.lives.get(&own.uid).map(|life| life.release);
-        let seed = Member {
+
+        let cluster = self.allocate_id();
+        let member = self.allocate_id();
+        let etcd_version = self
+            .processes
+            .get(&pod.uid)
+            .map(|process| process.etcd_version);
+        let first_member = Member {
             id: member,
-            name: own.member.clone(),
+            name: pod.member.clone(),
             peer_urls: vec![url],
             learner: false,
         };
         self.clusters.insert(
             cluster,
             Cluster {
-                members: vec![seed],
-                level: Level::new(release.unwrap_or_default()),
+                members: vec![first_member],
+                version: ClusterVersion::new(etcd_version.unwrap_or_default()),
                 ..Cluster::default()
             },
         );
         Some((cluster, member))
     }
 
-    fn join(&mut self, listed: &[(String, String)], own: &Pod, url: &str) -> Option<(u64, u64)> {
-        let urls: BTreeSet<&String> = listed.iter().map(|(_, url)| url).collect();
+    fn join_cluster(
+        &mut self,
+        initial_cluster: &[(String, String)],
+        pod: &Pod,
+        url: &str,
+    ) -> Option<(u64, u64)> {
+        let urls: BTreeSet<&String> = initial_cluster.iter().map(|(_, url)| url).collect();
         let with_quorum: Vec<u64> = self
             .clusters
             .keys()
             .copied()
             .filter(|id| self.leader(*id).is_some())
             .collect();
+
         for id in with_quorum {
             let Some(cluster) = self.clusters.get_mut(&id) else {
                 continue;
             };
-            let theirs: BTreeSet<&String> = cluster
+            let member_urls: BTreeSet<&String> = cluster
                 .members
                 .iter()
                 .flat_map(|member| &member.peer_urls)
                 .collect();
-            if theirs != urls {
+            if member_urls != urls {
                 continue;
             }
+
             let member = cluster
                 .members
                 .iter_mut()
                 .find(|member| member.peer_urls[0] == url)?;
-            let before = std::mem::replace(&mut member.name, own.member.clone());
-            let found = (id, member.id);
-            if !before.is_empty() {
-                let what = format!("{before} joined again with an empty disk");
-                self.record_violation(what);
+            let previous_name = std::mem::replace(&mut member.name, pod.member.clone());
+            let ids = (id, member.id);
+            if !previous_name.is_empty() {
+                let violation = format!("{previous_name} joined again with an empty disk");
+                self.record_violation(violation);
             }
-            return Some(found);
+            return Some(ids);
         }
         None
     }
