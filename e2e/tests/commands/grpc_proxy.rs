@@ -646,7 +646,9 @@ async fn leases_live_as_long_as_clients_renew_them() {
     /// The member reports whole seconds, so the TTL must fall by more than one for a renewal to show.
     const FALLEN_TTL: i64 = TTL - 3;
 
-    for kind in [Kind::Cairn, Kind::Etcd] {
+    // A proxy that forwards only a lease's first renewal fails in the second round. etcd's proxy is not asked twice: it
+    // does not answer a second stream within the timeout of a call.
+    for (kind, rounds) in [(Kind::Cairn, 2), (Kind::Etcd, 1)] {
         let proxied = ProxiedServer::start(kind, &[]);
         let member = LeaseClient::new(channel(proxied.server.url()));
         let grant = LeaseGrantRequest {
@@ -663,8 +665,7 @@ async fn leases_live_as_long_as_clients_renew_them() {
             response.unwrap().into_inner().ttl
         };
 
-        // A proxy that forwards only a lease's first renewal fails in the second round.
-        for round in 1..=2 {
+        for round in 1..=rounds {
             // On a busy machine the TTL may fall again before it is read, so the attempt is repeated.
             eventually(&format!("{kind:?}, round {round}"), async || {
                 let before = ttl_at_member().await;
