@@ -366,6 +366,9 @@ unsafe impl GlobalAlloc for Sampling {
 mod tests {
     use super::*;
 
+    #[global_allocator]
+    static ALLOCATOR: Allocator = Allocator;
+
     /// The allocated and the freed samples of all stacks that contain `function`.
     fn totals_of(function: &str) -> (Total, Total) {
         let is_in_function = |address: &usize| {
