@@ -146,12 +146,10 @@ release-server-trained: bench-client
 	.ci/pgo $(CACHE)/pgo $(PROGRAMS)/bench --train
 	@$(call split,$(CACHE)/pgo/cairn,cairn)
 
-# The parts of RocksDB that Cairn does not call.
-UNUSED_IN_ROCKSDB := tools/|test_util/transaction|utilities/(agg_merge|backup|blob_db|cache_dump|cassandra|counted_fs|debug|env_mirror|fault_injection|leveldb_options|option_change_migration|persistent_cache|secondary_index|simulator_cache|sorted_run_builder|transactions|trie_index|ttl)
 .PHONY: server
 server: ## Build only the server, for a first look, as target/cairn (no root, no Go).
 	@.ci/build-tools
-	env -u ROCKSDB_LIB_DIR CXX=$(CURDIR)/.ci/unity-cxx UNITY_SKIP='$(UNUSED_IN_ROCKSDB)' cargo build --locked --profile quick -p cairn --bin cairn
+	env -u ROCKSDB_LIB_DIR CXX=$(CURDIR)/.ci/unity-cxx cargo build --locked --profile quick -p cairn --bin cairn
 	@mkdir -p target && ln -sf $(abspath $(CARGO_TARGET_DIR))/quick/cairn target/cairn
 
 .PHONY: run
