@@ -156,12 +156,14 @@ server: ## Build only the server, for a first look, as target/cairn (no root, no
 run: server ## Build the server, and start it on port 2379 with its data in default.etcd (no root, no Go).
 	exec target/cairn
 
+# These mount a file system, which needs root, or simulate for minutes. The gate runs them.
+NOT_IN_CHECK := --skip powerfs::tests --skip invariants_hold_under_random_faults
 .PHONY: check
 check: build-tools $(ROCKSDB)/librocksdb.a ## Check formats, wording and lints, and run the unit tests (no root, no Go).
 	cargo fmt --all --check
 	.ci/words
 	cargo clippy $(CARGO_FLAGS) --all-targets -- -D warnings
-	PROPTEST_RNG_SEED=1 cargo test $(CARGO_FLAGS) --lib --quiet
+	PROPTEST_RNG_SEED=1 cargo test $(CARGO_FLAGS) --lib --quiet -- $(NOT_IN_CHECK)
 
 .PHONY: images
 images: build release ## Make the OCI archives of server, operator and test tools; no container engine is needed.
