@@ -96,11 +96,6 @@ impl NodeBackend {
         let began = shared.now();
         let deadline = shared.instant_of(began + shared.settings.request_timeout());
 
-        // Encode before the wait. The request can hold a buffer of twice its length, if it arrived compressed.
-        let mut data = Vec::with_capacity(length);
-        request.encode_raw(&mut data);
-        drop(request);
-
         let mut ticket = None;
         let outcome = timeout_at(deadline.into(), async {
             let waiter = shared.wait_for(id).count_failure_on_drop();
@@ -109,6 +104,9 @@ impl NodeBackend {
                 .budget
                 .reserve_write(length.saturating_add(response_bytes));
             let ticket = ticket.insert(Ticket::new(reservation.await));
+            let mut data = Vec::with_capacity(length);
+            request.encode_raw(&mut data);
+            drop(request);
             spans::event("Send raft proposal");
             shared.inbox.push_proposal(Proposal {
                 data: data.into(),
