@@ -84,6 +84,17 @@ impl<B: Keys> Kv for KvService<B> {
 
 impl<B: Keys> KvService<B> {
     async fn serve<Q: KvRequest>(&self, request: Request<Q>) -> Result<Response<Q::Reply>, Status> {
+        // tonic decompresses into a buffer that grows by doubling, and the request's keys and values keep all of it. The
+        // backend counts the request's length, and this counts the rest of the buffer.
+        let encoding = request.metadata().get("grpc-encoding");
+        let _spare_capacity = match encoding {
+            Some(encoding) if encoding == "gzip" => self
+                .0
+                .budget()
+                .hold_request(request.get_ref().encoded_len()),
+            _ => None,
+        };
+
         let mut call = KvCall {
             requirements: Requirements::from_metadata(request.metadata()),
             caller: Caller::for_unary(&self.0, &request),

@@ -51,7 +51,9 @@ pub const MIN_COUNTED_BYTES: usize = 16 << 10;
 /// Responses of this size have a share of their own, so that unread full lists do not block paginated ones.
 pub const LARGE_RESPONSE_BYTES: usize = 4 << 20;
 /// Maximum bytes of writes on their way through the log, with their responses.
-const WRITE_BYTES: usize = 64 << 20;
+///
+/// The log, the state machine and the engine each copy them, so they take several times as much memory.
+const WRITE_BYTES: usize = 16 << 20;
 /// Writes are counted in units of this size.
 const WRITE_UNIT: usize = 1 << 10;
 
