@@ -25,8 +25,13 @@ const RESPONSE_BYTES_PER_KEY: u64 = 256;
 pub(super) trait ReadRequest: Send + Sized + 'static {
     type ReadResponse: ReadResponse;
 
-    /// Whether it is read on the connection's task.
+    /// Whether it returns few keys.
     fn is_small(&self) -> bool;
+
+    /// Whether it is read on the connection's task. The other calls of the connection wait for it there.
+    fn is_quick(&self, _state: &Published<Snapshot>) -> bool {
+        self.is_small()
+    }
 
     /// Checks the user's permission in a state.
     fn may_read(&self, state: &Published<Snapshot>, user: &AuthInfo) -> Result<(), Error>;
@@ -53,6 +58,10 @@ impl ReadRequest for RangeRequest {
 
     fn is_small(&self) -> bool {
         self.range_end.is_empty() || self.count_only || (1..=SMALL_RANGE).contains(&self.limit)
+    }
+
+    fn is_quick(&self, state: &Published<Snapshot>) -> bool {
+        self.is_small() && state.view.visits_few_rows(self)
     }
 
     fn may_read(&self, state: &Published<Snapshot>, user: &AuthInfo) -> Result<(), Error> {
@@ -122,7 +131,7 @@ impl NodeBackend {
     ) -> Result<R::ReadResponse, Error> {
         let may_read = |state: &Published<Snapshot>, user: &AuthInfo| r.may_read(state, user);
         let state = self.check_permission(caller, may_read).await?;
-        if r.is_small() {
+        if r.is_quick(&state) {
             match r.read(&state, LARGE_RESPONSE_BYTES) {
                 Ok(response) if self.shared().budget.admits_response(response.length()) => {
                     return Ok(response);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mvcc::{Direction, Family, Read};
+use mvcc::{Family, Read};
 use prost::Message;
 use proto::leasepb::Lease;
 use snapshot::Rows;
@@ -17,7 +17,7 @@ pub(super) fn visit_rows(
     family: Family,
     mut visit: impl FnMut(&[u8], &[u8]),
 ) -> anyhow::Result<()> {
-    let mut cursor = state.scan(family, b"", None, Direction::Ascending)?;
+    let mut cursor = state.scan(family, b"", None)?;
     while cursor.is_valid() {
         visit(cursor.key(), cursor.value());
         cursor.next()?;

@@ -159,7 +159,7 @@ impl WriteBatch {
         family: Family,
         lower: &[u8],
         upper: Option<&[u8]>,
-    ) -> impl DoubleEndedIterator<Item = RowChange<'a>> + ExactSizeIterator + use<'a> {
+    ) -> impl ExactSizeIterator<Item = RowChange<'a>> + use<'a> {
         let rows = self.sorted(family);
         let rows = &rows[rows.partition_point(|row| self.read(row.key) < lower)..];
         let is_before = |row: &Row| upper.is_none_or(|upper| self.read(row.key) < upper);

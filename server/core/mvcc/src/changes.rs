@@ -9,6 +9,7 @@ use crate::{
     engine::{Family, Read},
     error::Error,
     event::{Event, EventKind, RevisionEvents},
+    recent::RecentChange,
     revision::Revision,
     store::View,
 };
@@ -23,7 +24,9 @@ pub struct Changes {
 /// An [`Event`] whose bytes are in the batch.
 #[derive(Clone, Debug)]
 pub(crate) struct Change {
-    pub revision: i64,
+    pub revision: Revision,
+    /// The version that it replaced or deleted; [`Revision::NONE`] if it created the key.
+    pub superseded: Revision,
     pub kind: EventKind,
     pub key: Span,
     pub kv: Span,
@@ -114,9 +117,27 @@ impl Changes {
 
     /// The revision and the key of each change, and the bytes that it adds to [`View::stored_bytes`].
     pub fn growth(&self) -> impl Iterator<Item = (i64, &[u8], i64)> {
-        self.changes
-            .iter()
-            .map(|change| (change.revision, self.batch.read(change.key), change.growth))
+        self.changes.iter().map(|change| {
+            (
+                change.revision.main,
+                self.batch.read(change.key),
+                change.growth,
+            )
+        })
+    }
+
+    /// Each change with its key, as the recent changes keep it.
+    pub(crate) fn without_values(&self) -> impl Iterator<Item = (RecentChange, &[u8])> {
+        self.changes.iter().map(|change| {
+            let recent = RecentChange {
+                revision: change.revision,
+                superseded: change.superseded,
+                is_deletion: change.kind == EventKind::Delete,
+                // A key is part of a log entry, which is shorter than 4 GiB.
+                key_length: change.key.len() as u32,
+            };
+            (recent, self.batch.read(change.key))
+        })
     }
 
     fn read_events<S: Read>(
@@ -147,10 +168,10 @@ impl Changes {
             kv: bytes.slice(change.kv.range()),
             prev: change.previous.as_ref().and_then(&mut read),
         };
-        let revisions = changes.chunk_by(|a, b| a.revision == b.revision);
+        let revisions = changes.chunk_by(|a, b| a.revision.main == b.revision.main);
         revisions
             .map(|changes| RevisionEvents {
-                revision: changes[0].revision,
+                revision: changes[0].revision.main,
                 events: changes.iter().map(&mut to_event).collect(),
             })
             .collect()

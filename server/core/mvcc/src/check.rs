@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proto::mvccpb::KeyValue;
 
 use crate::{
-    engine::{Direction, Family, Read},
+    engine::{Family, Read},
     error::Error,
     hash::KeyValueHash,
     reader::{decode_kv, decode_row_key},
@@ -238,9 +238,7 @@ impl<S: Read> View<S> {
         let mut puts = 0;
         let mut tombstones = 0;
         let mut changed = 0;
-        let mut cursor = self
-            .snapshot
-            .scan(Family::Key, b"", None, Direction::Ascending)?;
+        let mut cursor = self.snapshot.scan(Family::Key, b"", None)?;
         while cursor.is_valid() {
             let row = decode_row_key(cursor.key())?;
             let kv = decode_kv(cursor.value())?;
@@ -369,7 +367,7 @@ fn for_each_batch<R: Read>(
     mut visit: impl FnMut(&[(Bytes, Bytes)]) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut batch = Vec::with_capacity(BATCH_ROWS);
-    let mut cursor = rows.scan(family, b"", None, Direction::Ascending)?;
+    let mut cursor = rows.scan(family, b"", None)?;
     while cursor.is_valid() {
         let row = Bytes::copy_from_slice(cursor.value());
         batch.push((Bytes::copy_from_slice(cursor.key()), row));
@@ -384,7 +382,7 @@ fn for_each_batch<R: Read>(
 
 fn count_rows<R: Read>(rows: &R, family: Family) -> Result<u64, Error> {
     let mut count = 0;
-    let mut cursor = rows.scan(family, b"", None, Direction::Ascending)?;
+    let mut cursor = rows.scan(family, b"", None)?;
     while cursor.is_valid() {
         count += 1;
         cursor.next()?;
@@ -467,10 +465,7 @@ mod tests {
             Family::LeaseKey,
         ] {
             let rows = view(&store());
-            let mut cursor = rows
-                .snapshot()
-                .scan(family, b"", None, Direction::Ascending)
-                .unwrap();
+            let mut cursor = rows.snapshot().scan(family, b"", None).unwrap();
             while cursor.is_valid() {
                 let key = Bytes::copy_from_slice(cursor.key());
                 let value = cursor.value().to_vec();

@@ -4,7 +4,7 @@
 use rustc_hash::FxHashSet;
 
 use crate::{
-    engine::{Direction, Engine, Family, Read},
+    engine::{Engine, Family, Read},
     error::Error,
     hash::{Hasher, KeyValueHash},
     reader::{KeyRange, decode_row_key},
@@ -177,7 +177,7 @@ impl<S: Read> CompactionHash<S> {
         let has_surviving_rows = self.has_surviving_rows()?;
 
         let mut hasher = Hasher::new(self.previous, self.revision);
-        let mut cursor = rows.scan(Family::Key, b"", Some(&upper), Direction::Ascending)?;
+        let mut cursor = rows.scan(Family::Key, b"", Some(&upper))?;
         while cursor.is_valid() {
             let key = cursor.key();
             let value = cursor.value();
@@ -210,7 +210,7 @@ impl<S: Read> CompactionHash<S> {
         let lower = Revision::start(self.revision).encode();
         let upper = Revision::start(self.revision + 1).encode();
         let rows = &self.view.snapshot;
-        let mut cursor = rows.scan(Family::Key, &lower, Some(&upper), Direction::Ascending)?;
+        let mut cursor = rows.scan(Family::Key, &lower, Some(&upper))?;
         while cursor.is_valid() {
             if decode_row_key(cursor.key())?.tombstone {
                 return Ok(true);
@@ -233,7 +233,7 @@ pub(crate) fn find_superseded<R: Read>(
         // Before the first compaction, when the history is at its longest.
         return Ok(found);
     }
-    let mut cursor = rows.scan(Family::Hist, b"", None, Direction::Ascending)?;
+    let mut cursor = rows.scan(Family::Hist, b"", None)?;
     while cursor.is_valid() {
         let key = cursor.key();
         let value = cursor.value();

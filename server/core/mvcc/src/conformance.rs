@@ -14,7 +14,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use crate::{
     Import, MemEngine, MemSnapshot, Store, View, WriteBatch,
-    engine::{Direction, Engine, Family, Read},
+    engine::{Engine, Family, Read},
     import::is_internal_row,
 };
 
@@ -105,9 +105,9 @@ fn check_batches_apply_in_order<E: Engine>(engine: &E) {
 }
 
 /// The keys of a scan.
-fn keys<R: Read>(read: &R, lower: &str, upper: Option<&str>, direction: Direction) -> String {
+fn keys<R: Read>(read: &R, lower: &str, upper: Option<&str>) -> String {
     let upper = upper.map(str::as_bytes);
-    let rows = rows(read, Family::Cur, lower.as_bytes(), upper, direction);
+    let rows = rows(read, Family::Cur, lower.as_bytes(), upper);
     let keys: Vec<_> = rows
         .iter()
         .map(|(key, _)| String::from_utf8_lossy(key).into_owned())
@@ -120,9 +120,8 @@ fn rows<R: Read>(
     family: Family,
     lower: &[u8],
     upper: Option<&[u8]>,
-    direction: Direction,
 ) -> Vec<(Bytes, Bytes)> {
-    let mut cursor = read.scan(family, lower, upper, direction).unwrap();
+    let mut cursor = read.scan(family, lower, upper).unwrap();
     let mut rows = Vec::new();
     while cursor.is_valid() {
         rows.push((
@@ -136,8 +135,7 @@ fn rows<R: Read>(
 }
 
 fn check_scan_bounds<E: Engine>(engine: &E) {
-    use Direction::{Ascending, Descending};
-    assert_eq!(keys(engine, "", None, Ascending), "");
+    assert_eq!(keys(engine, "", None), "");
     let ops = ["a", "b", "bb", "c"].map(|key| put(Family::Cur, key, "v"));
     write(engine, ops.to_vec());
     // A neighbour family must never be seen.
@@ -153,18 +151,14 @@ fn check_scan_bounds<E: Engine>(engine: &E) {
         ("d", None, ""),
         ("", Some("d"), "a b bb c"),
     ] {
-        assert_eq!(keys(engine, lower, upper, Ascending), expected);
-        let mut reversed: Vec<_> = expected.split(' ').collect();
-        reversed.reverse();
-        let reversed = reversed.join(" ");
-        assert_eq!(keys(engine, lower, upper, Descending), reversed);
+        assert_eq!(keys(engine, lower, upper), expected);
     }
 }
 
 fn contents<R: Read>(read: &R) -> Model {
     let mut model = Model::new();
     for family in Family::ALL {
-        for (key, value) in rows(read, family, b"", None, Direction::Ascending) {
+        for (key, value) in rows(read, family, b"", None) {
             model.insert((family, key), value);
         }
     }
@@ -234,11 +228,8 @@ fn check_reads(read: &impl Read, model: &Model) {
     let all = all.map(|((_, key), value)| (key.clone(), value.clone()));
     for (lower, upper) in [(&[][..], None), (&[1], Some(&[0x7f, 1][..]))] {
         let is_within = |key: &Bytes| key >= lower && upper.is_none_or(|upper| key < upper);
-        let mut expected: Vec<_> = all.clone().filter(|(key, _)| is_within(key)).collect();
-        for direction in [Direction::Ascending, Direction::Descending] {
-            assert_eq!(rows(read, family, lower, upper, direction), expected);
-            expected.reverse();
-        }
+        let expected: Vec<_> = all.clone().filter(|(key, _)| is_within(key)).collect();
+        assert_eq!(rows(read, family, lower, upper), expected);
     }
     let keys: [&[u8]; 5] = [&[0xff], &[0], &[2], &[1], &[0x7f]];
     let expected = keys.map(|key| model.get(&(family, Bytes::copy_from_slice(key))).cloned());
@@ -326,7 +317,7 @@ fn store_to_import() -> Store<MemEngine> {
 
 /// Imports a part of the rows of `key`; all of them for `None`.
 fn import<E: Engine>(engine: &E, view: &View<MemSnapshot>, part: Option<usize>) {
-    let all = |family| rows(view.snapshot(), family, b"", None, Direction::Ascending);
+    let all = |family| rows(view.snapshot(), family, b"", None);
     let meta = all(Family::Meta)
         .into_iter()
         .filter(|(key, _)| !is_internal_row(Family::Meta, key))

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::{
     bucket_keys::{BucketKeys, KeyList},
-    engine::{Direction, Family, Read},
+    engine::{Family, Read},
     error::Error,
     first_keys::FirstKeys,
     overlay::{Overlaid, Overlay},
@@ -55,7 +55,7 @@ impl Counts {
     /// Reads the rows of family `count`.
     pub fn load<R: Read>(rows: &R) -> Result<Self, Error> {
         let mut buckets = Vec::new();
-        let mut cursor = rows.scan(Family::Count, b"", None, Direction::Ascending)?;
+        let mut cursor = rows.scan(Family::Count, b"", None)?;
         while cursor.is_valid() {
             let count: [u8; 4] = cursor.value().try_into().map_err(|_| {
                 Error::Damaged(format!("a row of family count: {:02x?}", cursor.value()))
@@ -321,7 +321,7 @@ fn scan_count<R: Read>(rows: &R, lower: &[u8], upper: &[u8]) -> Result<u64, Erro
         return Ok(0);
     }
     let mut keys = 0;
-    let mut cursor = rows.scan(Family::Cur, lower, Some(upper), Direction::Ascending)?;
+    let mut cursor = rows.scan(Family::Cur, lower, Some(upper))?;
     while cursor.is_valid() {
         keys += 1;
         cursor.next()?;
@@ -336,7 +336,7 @@ fn read_list<R: Read>(
     end: Option<&[u8]>,
 ) -> Result<Option<KeyList>, Error> {
     let mut list = KeyList::default();
-    let mut cursor = rows.scan(Family::Cur, first, end, Direction::Ascending)?;
+    let mut cursor = rows.scan(Family::Cur, first, end)?;
     for _ in 0..=BUCKET_KEYS {
         if !cursor.is_valid() || !list.add(cursor.key()) {
             return Ok(None);
@@ -373,7 +373,7 @@ fn missing_keys_error() -> Error {
 
 /// The key that has `n` keys before it in the range.
 fn nth_key<R: Read>(rows: &R, lower: &[u8], upper: Option<&[u8]>, n: u32) -> Result<Bytes, Error> {
-    let mut cursor = rows.scan(Family::Cur, lower, upper, Direction::Ascending)?;
+    let mut cursor = rows.scan(Family::Cur, lower, upper)?;
     for _ in 0..n {
         cursor.next()?;
     }

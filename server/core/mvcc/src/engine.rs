@@ -2,7 +2,7 @@
 //! that readers can share, and a way to read what a crash would leave. RocksDB implements it in crate `engine`, and
 //! [`crate::MemEngine`] here, for tests and the simulator.
 
-use std::{cmp::Ordering, fmt, sync::Arc};
+use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
 
@@ -85,25 +85,6 @@ impl Family {
     }
 }
 
-/// The order of a scan.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
-    /// From the lower bound up.
-    Ascending,
-    /// From the row before the upper bound down.
-    Descending,
-}
-
-impl Direction {
-    /// Which of two keys a scan reaches first.
-    pub(crate) fn compare(self, a: &[u8], b: &[u8]) -> Ordering {
-        match self {
-            Self::Ascending => a.cmp(b),
-            Self::Descending => b.cmp(a),
-        }
-    }
-}
-
 /// An engine operation failed. Whatever the cause, the process exits: a store that cannot read or write its rows cannot
 /// give correct responses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -159,13 +140,12 @@ pub trait Read {
     }
 
     /// Scans the rows with `lower <= key < upper` (`None`: to the end of the family). The cursor starts on the first
-    /// row in the given direction. Crossed bounds yield no rows.
+    /// row. Crossed bounds yield no rows.
     fn scan<'a>(
         &'a self,
         family: Family,
         lower: &[u8],
         upper: Option<&[u8]>,
-        direction: Direction,
     ) -> Result<Box<dyn Cursor + 'a>, EngineError>;
 }
 
@@ -177,7 +157,7 @@ pub trait Cursor {
     fn key(&self) -> &[u8];
     /// The value of the current row. Empty if there is none.
     fn value(&self) -> &[u8];
-    /// Moves to the next row in the scan's order.
+    /// Moves to the next row.
     fn next(&mut self) -> Result<(), EngineError>;
 }
 

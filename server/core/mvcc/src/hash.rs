@@ -2,7 +2,7 @@
 
 use crate::{
     compaction::find_superseded,
-    engine::{Direction, Family, Read},
+    engine::{Family, Read},
     error::Error,
     reader::{KeyRange, decode_row_key},
     revision::{Revision, RowKey},
@@ -93,9 +93,7 @@ impl<S: Read> View<S> {
 
         let mut hasher = Hasher::new(compacted, revision);
         let upper = Revision::start(revision + 1).encode();
-        let mut cursor =
-            self.snapshot
-                .scan(Family::Key, b"", Some(&upper), Direction::Ascending)?;
+        let mut cursor = self.snapshot.scan(Family::Key, b"", Some(&upper))?;
         while cursor.is_valid() {
             let row = decode_row_key(cursor.key())?;
             let is_compacted = row.revision.main <= compacted;

@@ -15,7 +15,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use crate::{
     batch::WriteBatch,
     counts::{self, IMPORTED_KEYS},
-    engine::{Direction, Engine, Family, Read},
+    engine::{Engine, Family, Read},
     error::Error,
     key_value::KeyValueRef,
     newest::VersionInfo,
@@ -317,9 +317,7 @@ impl<'a, E: Engine> Import<'a, E> {
     /// Cuts the live keys into the buckets of family `count`.
     fn write_counts(&self) -> Result<(), Error> {
         let mut batch = WriteBatch::default();
-        let mut cur = self
-            .engine
-            .scan(Family::Cur, b"", None, Direction::Ascending)?;
+        let mut cur = self.engine.scan(Family::Cur, b"", None)?;
         // The first bucket begins at the empty key.
         let mut first = Bytes::new();
         let mut keys = 0;

@@ -1,7 +1,7 @@
 //! Encodes a KeyValue from borrowed parts. The generated type owns its key and value, which costs each put four atomic
 //! operations on memory that another thread wrote.
 
-use prost::encoding::encoded_len_varint;
+use prost::encoding::{decode_varint, encoded_len_varint};
 use proto::mvccpb::KeyValue;
 
 /// The wire types of protobuf.
@@ -71,6 +71,14 @@ impl<'a> KeyValueRef<'a> {
     }
 }
 
+/// The key of an encoded KeyValue, without a look at its value. `None` unless the key is the first field, as in etcd.
+pub(crate) fn leading_key(encoded: &[u8]) -> Option<&[u8]> {
+    const KEY_TAG: u8 = 1 << 3 | BYTES;
+    let mut rest = encoded.strip_prefix(&[KEY_TAG])?;
+    let length = decode_varint(&mut rest).ok()?;
+    rest.get(..usize::try_from(length).ok()?)
+}
+
 #[cfg(test)]
 mod tests {
     use prost::Message;
@@ -95,6 +103,7 @@ mod tests {
             let mut bytes = Vec::new();
             KeyValueRef::of(&kv).write(&mut bytes);
             assert_eq!(bytes, kv.encode_to_vec());
+            assert_eq!(leading_key(&bytes).unwrap_or_default(), kv.key);
             assert_eq!(KeyValueRef::of(&kv).encoded_len(), bytes.len());
         }
     }

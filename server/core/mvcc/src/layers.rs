@@ -7,7 +7,7 @@ use itertools::Itertools;
 
 use crate::{
     batch::{Lookup, RowChange, WriteBatch},
-    engine::{Cursor, Direction, EngineError, Family, Read},
+    engine::{Cursor, EngineError, Family, Read},
     sort,
 };
 
@@ -55,11 +55,10 @@ impl<S: Read> Read for Layered<S> {
         family: Family,
         lower: &[u8],
         upper: Option<&[u8]>,
-        direction: Direction,
     ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
-        let base = self.base.scan(family, lower, upper, direction)?;
-        let changes = changes_in_range(&self.batches, family, lower, upper, direction);
-        merge(base, changes, direction)
+        let base = self.base.scan(family, lower, upper)?;
+        let changes = changes_in_range(&self.batches, family, lower, upper);
+        merge(base, changes)
     }
 }
 
@@ -77,33 +76,26 @@ fn changes_in_range<'a>(
     family: Family,
     lower: &[u8],
     upper: Option<&[u8]>,
-    direction: Direction,
 ) -> impl Iterator<Item = RowChange<'a>> + use<'a> {
     let runs = batches.iter().enumerate().filter_map(|(number, batch)| {
-        let mut rows = batch.range(family, lower, upper);
-        (rows.len() > 0).then_some(std::iter::from_fn(move || match direction {
-            Direction::Ascending => Some((rows.next()?, number)),
-            Direction::Descending => Some((rows.next_back()?, number)),
-        }))
+        let rows = batch.range(family, lower, upper);
+        (rows.len() > 0).then_some(rows.map(move |row| (row, number)))
     });
     // Collected, because the result must not borrow the bounds.
     let runs: Vec<_> = runs.collect();
+    // Of several changes of one row, that of the newest batch comes first.
     let merged = runs
         .into_iter()
-        .kmerge_by(move |(a, batch_a), (b, batch_b)| {
-            direction
-                .compare(a.0, b.0)
-                .then(batch_b.cmp(batch_a))
-                .is_lt()
+        .kmerge_by(|((key_a, _), batch_a), ((key_b, _), batch_b)| {
+            key_a.cmp(key_b).then(batch_b.cmp(batch_a)).is_lt()
         });
     merged.map(|(row, _)| row).dedup_by(|a, b| a.0 == b.0)
 }
 
-/// The rows of `base` with `changes`. Both have the order of `direction`.
+/// The rows of `base` with `changes`. Both are in the order of keys.
 pub(crate) fn merge<'a>(
     base: Box<dyn Cursor + 'a>,
     mut changes: impl Iterator<Item = RowChange<'a>> + 'a,
-    direction: Direction,
 ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
     let Some(change) = changes.next() else {
         return Ok(base);
@@ -112,7 +104,6 @@ pub(crate) fn merge<'a>(
         base,
         changes,
         change: Some(change),
-        direction,
         changed_row: None,
     };
     merged.find_next()?;
@@ -124,7 +115,6 @@ struct Merged<'a, C> {
     changes: C,
     /// The next change that the cursor has not reached.
     change: Option<RowChange<'a>>,
-    direction: Direction,
     /// The row that the cursor is on, unless that is the row of `base`.
     changed_row: Option<(&'a [u8], &'a [u8])>,
 }
@@ -134,7 +124,7 @@ impl<'a, C: Iterator<Item = RowChange<'a>>> Merged<'a, C> {
     fn find_next(&mut self) -> Result<(), EngineError> {
         while let Some((key, value)) = self.change {
             if self.base.is_valid() {
-                let order = self.direction.compare(self.base.key(), key);
+                let order = self.base.key().cmp(key);
                 if order.is_lt() {
                     break;
                 } else if order.is_eq() {

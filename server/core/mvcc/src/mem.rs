@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 
 use crate::{
     batch::WriteBatch,
-    engine::{Cursor, Direction, Engine, EngineError, Family, Read},
+    engine::{Cursor, Engine, EngineError, Family, Read},
 };
 
 type Rows = BTreeMap<Bytes, Bytes>;
@@ -31,7 +31,6 @@ impl MemSnapshot {
         family: Family,
         lower: &[u8],
         upper: Option<&[u8]>,
-        direction: Direction,
     ) -> Box<dyn Iterator<Item = Row> + 'a> {
         // BTreeMap panics on bounds that cross; here they are an empty range.
         let crossed = upper.is_some_and(|upper| upper <= lower);
@@ -44,11 +43,7 @@ impl MemSnapshot {
             )
         };
         let range = self.rows(family).range::<[u8], _>(bounds);
-        let range = range.map(|(key, value)| (key.clone(), value.clone()));
-        match direction {
-            Direction::Ascending => Box::new(range),
-            Direction::Descending => Box::new(range.rev()),
-        }
+        Box::new(range.map(|(key, value)| (key.clone(), value.clone())))
     }
 
     fn apply(&mut self, batch: &WriteBatch) {
@@ -83,9 +78,8 @@ impl Read for MemSnapshot {
         family: Family,
         lower: &[u8],
         upper: Option<&[u8]>,
-        direction: Direction,
     ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
-        let rows = self.range(family, lower, upper, direction);
+        let rows = self.range(family, lower, upper);
         Ok(MemCursor::boxed(rows))
     }
 }
@@ -189,14 +183,10 @@ impl Read for MemEngine {
         family: Family,
         lower: &[u8],
         upper: Option<&[u8]>,
-        direction: Direction,
     ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
         // A scan of the engine is a scan of its state at this moment, as RocksDB's iterators are.
         let state = self.state.read();
-        let rows: Vec<_> = state
-            .latest
-            .range(family, lower, upper, direction)
-            .collect();
+        let rows: Vec<_> = state.latest.range(family, lower, upper).collect();
         Ok(MemCursor::boxed(Box::new(rows.into_iter())))
     }
 }

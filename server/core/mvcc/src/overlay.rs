@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::{
     batch::WriteBatch,
-    engine::{Cursor, Direction, EngineError, Family, Read},
+    engine::{Cursor, EngineError, Family, Read},
     layers::merge,
 };
 
@@ -62,9 +62,8 @@ impl<R: Read> Read for Overlaid<'_, R> {
         family: Family,
         lower: &[u8],
         upper: Option<&[u8]>,
-        direction: Direction,
     ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
-        let base = self.base.scan(family, lower, upper, direction)?;
+        let base = self.base.scan(family, lower, upper)?;
         // BTreeMap panics on bounds that cross; they are an empty range.
         if upper.is_some_and(|upper| upper <= lower) {
             return Ok(base);
@@ -78,21 +77,13 @@ impl<R: Read> Read for Overlaid<'_, R> {
             let lower = Bound::Included(&lower[..]);
             let upper = upper.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
             let index = self.overlay.index(family);
-            let (_, position) = match direction {
-                Direction::Ascending => {
-                    let rest = (passed.map_or(lower, Bound::Excluded), upper);
-                    index.positions.range::<[u8], _>(rest).next()?
-                }
-                Direction::Descending => {
-                    let rest = (lower, passed.map_or(upper, Bound::Excluded));
-                    index.positions.range::<[u8], _>(rest).next_back()?
-                }
-            };
+            let rest = (passed.map_or(lower, Bound::Excluded), upper);
+            let (_, position) = index.positions.range::<[u8], _>(rest).next()?;
             let change = self.overlay.batch.nth(family, *position)?;
             passed = Some(change.0);
             Some(change)
         });
-        merge(base, changes, direction)
+        merge(base, changes)
     }
 }
 
@@ -124,26 +115,18 @@ mod tests {
 
         let check = |lower: &str, upper: Option<&str>, expected: &str| {
             let upper = upper.map(str::as_bytes);
-            let mut rows = Vec::new();
-            for direction in [Direction::Ascending, Direction::Descending] {
-                let mut found = Vec::new();
-                let mut cursor = read
-                    .scan(Family::Cur, lower.as_bytes(), upper, direction)
-                    .unwrap();
-                while cursor.is_valid() {
-                    found.push(format!(
-                        "{}={}",
-                        String::from_utf8_lossy(cursor.key()),
-                        String::from_utf8_lossy(cursor.value())
-                    ));
-                    cursor.next().unwrap();
-                }
-                if direction == Direction::Descending {
-                    found.reverse();
-                }
-                rows.push(found.join(" "));
+
+            let mut found = Vec::new();
+            let mut cursor = read.scan(Family::Cur, lower.as_bytes(), upper).unwrap();
+            while cursor.is_valid() {
+                found.push(format!(
+                    "{}={}",
+                    String::from_utf8_lossy(cursor.key()),
+                    String::from_utf8_lossy(cursor.value())
+                ));
+                cursor.next().unwrap();
             }
-            assert_eq!(rows, [expected, expected], "{lower} {upper:?}");
+            assert_eq!(found.join(" "), expected, "{lower} {upper:?}");
         };
 
         check("", None, "a=new b=old d=new h=new");

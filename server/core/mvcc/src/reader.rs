@@ -1,14 +1,14 @@
 //! Ranges at the current revision and at older ones.
 //!
-//! The current versions are one scan of `cur`. At an older revision the scan merges `cur` with `hist`: the first change
-//! of a key after that revision names the version that it superseded.
+//! The current versions are one scan of family `cur`. At an older revision the scan leaves out the rows that have changed
+//! since, and `past.rs` supplies the versions that those changes superseded.
 //!
 //! [`Reader::walk`] finds the versions and passes them to a [`Sink`]: [`Decoded`] when the caller inspects them,
 //! [`Encoded`] when the stored bytes are sent as they are.
 
 use std::cell::Cell;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use prost::Message;
 use proto::{
     etcdserverpb::{
@@ -21,9 +21,11 @@ use proto::{
 
 use crate::{
     counts::Counts,
-    engine::{Cursor, Direction, Family, Read},
+    engine::{Cursor, Family, Read},
     error::Error,
     newest::VersionCache,
+    past::{ChangedKeys, SupersededVersions},
+    recent::RecentChanges,
     revision::{Revision, RowKey},
     rows::{self, Current},
 };
@@ -38,9 +40,6 @@ const FETCH_BYTES: usize = 1 << 20;
 const SAMPLE_ROWS: usize = 16;
 /// Maximum number of bytes reserved for a list before its rows are read.
 const MAX_RESERVE_BYTES: usize = 4 << 20;
-/// A count at an old revision scans the changes since then if there are at most this many revisions. Otherwise it scans
-/// the history of the range.
-const RECENT_REVISIONS: i64 = 4096;
 
 /// A range of keys as etcd's requests give it.
 #[derive(Clone, Copy, Debug)]
@@ -132,6 +131,8 @@ pub(crate) struct Reader<'a, R> {
     pub counts: &'a Counts,
     /// The writer's cache.
     pub newest: Option<&'a VersionCache>,
+    /// The newest changes, unless the state has some that are not committed yet.
+    pub recent: Option<&'a RecentChanges>,
     /// The newest revision in the state.
     pub revision: i64,
     /// The compacted revision; -1 before the first compaction.
@@ -174,9 +175,7 @@ impl<R: Read> Reader<'_, R> {
             self.current(keys.lower)?.map(visit).transpose()?;
             return Ok(());
         }
-        let mut cur = self
-            .rows
-            .scan(Family::Cur, keys.lower, keys.upper, Direction::Ascending)?;
+        let mut cur = self.rows.scan(Family::Cur, keys.lower, keys.upper)?;
         while cur.is_valid() && visit(rows::decode_cur(Bytes::copy_from_slice(cur.value()))?)? {
             cur.next()?;
         }
@@ -196,33 +195,38 @@ impl<R: Read> Reader<'_, R> {
             return Ok(response);
         }
 
-        let output = if r.keys_only && r.sort_target() != SortTarget::Value {
-            ScanOutput::Index
-        } else {
-            ScanOutput::Values
-        };
         let read = read_limit(r);
-        let mut kvs = self.collect(keys, revision, read, output)?;
+        let mut found = Decoded::default();
+        self.walk(keys, revision, read, &mut found)?;
+        let mut versions = found.versions;
         response.count = match read {
-            Some(read) if kvs.len() >= read => self.count(keys, revision)? as i64,
-            _ => kvs.len() as i64,
+            Some(read) if versions.len() >= read => self.count(keys, revision)? as i64,
+            _ => versions.len() as i64,
         };
 
-        filter(r, &mut kvs);
-        sort(r, &mut kvs);
-        if r.limit > 0 && kvs.len() as u64 > r.limit as u64 {
-            kvs.truncate(r.limit as usize);
+        // Filters and most orders need no values, so long values are read only for the keys that are returned.
+        let needed_to_sort = match r.sort_target() {
+            SortTarget::Value => ScanOutput::Values,
+            _ => ScanOutput::Index,
+        };
+        self.fetch(&mut versions, needed_to_sort)?;
+        versions.retain(|version| passes_filters(r, &version.kv));
+        sort(r, &mut versions);
+        if r.limit > 0 && versions.len() as u64 > r.limit as u64 {
+            versions.truncate(r.limit as usize);
             response.more = true;
         }
 
         if r.keys_only {
             // The lease is kept, although etcd 3.7.3 omits it: a client would otherwise conclude that the key has no
             // lease.
-            for kv in &mut kvs {
-                kv.value = Bytes::new();
+            for version in &mut versions {
+                version.kv.value = Bytes::new();
             }
+        } else {
+            self.fetch(&mut versions, ScanOutput::Values)?;
         }
-        response.kvs = kvs;
+        response.kvs = versions.into_iter().map(|version| version.kv).collect();
         Ok(response)
     }
 
@@ -282,9 +286,14 @@ impl<R: Read> Reader<'_, R> {
         limit: Option<usize>,
         output: ScanOutput,
     ) -> Result<Vec<KeyValue>, Error> {
-        let mut found = Decoded::new(output);
+        let mut found = Decoded::default();
         self.walk(keys, revision, limit, &mut found)?;
-        self.fetch(found)
+        self.fetch(&mut found.versions, output)?;
+        Ok(found
+            .versions
+            .into_iter()
+            .map(|version| version.kv)
+            .collect())
     }
 
     /// Passes `sink` the versions of a range at a readable revision, at most `limit`, in key order. Returns whether
@@ -312,9 +321,7 @@ impl<R: Read> Reader<'_, R> {
         if revision < self.revision {
             let start = rows::hist_key(key, Revision::start(revision + 1));
             let end = rows::hist_end(key);
-            let hist = self
-                .rows
-                .scan(Family::Hist, &start, Some(&end), Direction::Ascending)?;
+            let hist = self.rows.scan(Family::Hist, &start, Some(&end))?;
             if hist.is_valid() {
                 let superseded = rows::decode_superseded(hist.value())?.revision;
                 if superseded != Revision::NONE {
@@ -335,9 +342,7 @@ impl<R: Read> Reader<'_, R> {
         limit: usize,
         sink: &mut impl Sink,
     ) -> Result<bool, Error> {
-        let mut cur = self
-            .rows
-            .scan(Family::Cur, keys.lower, keys.upper, Direction::Ascending)?;
+        let mut cur = self.rows.scan(Family::Cur, keys.lower, keys.upper)?;
         let mut found = 0;
         while cur.is_valid() {
             if found == limit {
@@ -357,39 +362,41 @@ impl<R: Read> Reader<'_, R> {
         limit: usize,
         sink: &mut impl Sink,
     ) -> Result<bool, Error> {
-        let mut cur = self
-            .rows
-            .scan(Family::Cur, keys.lower, keys.upper, Direction::Ascending)?;
-        let mut hist = ChangedKeys::open(self.rows, keys, revision)?;
+        let mut cur = self.rows.scan(Family::Cur, keys.lower, keys.upper)?;
+        let window = self.changes_after(keys, revision);
+        let mut superseded = match &window {
+            // One more than the limit shows whether there are more.
+            Some(window) => {
+                SupersededVersions::from_recent(window, keys, revision, limit.saturating_add(1))
+            }
+            None => SupersededVersions::Scanned(ChangedKeys::open(self.rows, keys, revision)?),
+        };
+
         let mut found = 0;
         loop {
-            let superseded = match (hist.change(), cur.is_valid()) {
-                (None, false) => return Ok(false),
-                (Some((key, superseded)), valid) if !valid || &key[..] <= cur.key() => {
-                    if valid && key[..] == *cur.key() {
-                        cur.next()?;
-                    }
-                    hist.advance()?;
-                    // The key did not exist at that revision.
-                    if superseded == Revision::NONE {
-                        continue;
-                    }
-                    Some(superseded)
+            // First the superseded versions up to the cursor's key, which include those of deleted keys.
+            let current_key = cur.is_valid().then(|| cur.key());
+            while let Some(version) = superseded.next_until(current_key)? {
+                if found == limit {
+                    return Ok(true);
                 }
-                _ => None,
-            };
+                found += 1;
+                sink.add_superseded(version)?;
+            }
+            if !cur.is_valid() {
+                return Ok(false);
+            }
 
-            if found == limit {
-                return Ok(true);
-            }
-            found += 1;
-            match superseded {
-                Some(revision) => sink.add_superseded(revision)?,
-                None => {
-                    self.emit_current(&*cur, sink)?;
-                    cur.next()?;
+            // Then the cursor's row, if it has not changed since `revision`.
+            let (written_at, _) = rows::split_cur(cur.value())?;
+            if written_at.main <= revision {
+                if found == limit {
+                    return Ok(true);
                 }
+                found += 1;
+                self.emit_current(&*cur, sink)?;
             }
+            cur.next()?;
         }
     }
 
@@ -409,62 +416,30 @@ impl<R: Read> Reader<'_, R> {
         if revision >= self.revision {
             return Ok(current);
         }
-        let growth = if self.revision - revision <= RECENT_REVISIONS {
-            self.recent_growth(keys, revision)?
-        } else {
-            self.growth_from_history(keys, revision)?
-        };
+        let growth = self.growth_after(keys, revision)?;
         u64::try_from(current as i64 - growth)
             .map_err(|_| Error::Damaged("history has more creations than keys".to_owned()))
     }
 
-    /// Keys of the range created minus keys deleted after a revision, computed from the changes since.
-    fn recent_growth(&self, keys: KeyRange<'_>, revision: i64) -> Result<i64, Error> {
-        let mut growth = 0;
-        let start = Revision::start(revision + 1).encode();
-        let mut rows = self
-            .rows
-            .scan(Family::Key, &start, None, Direction::Ascending)?;
-        while rows.is_valid() {
-            let row = decode_row_key(rows.key())?;
-            let kv = decode_kv(rows.value())?;
-            if keys.contains(&kv.key) {
-                growth += match (row.tombstone, kv.version) {
-                    (true, _) => -1,
-                    (false, 1) => 1,
-                    (false, _) => 0,
-                };
-            }
-            rows.next()?;
-        }
-        Ok(growth)
-    }
-
-    /// The same from the history of the range.
-    fn growth_from_history(&self, keys: KeyRange<'_>, revision: i64) -> Result<i64, Error> {
-        let mut growth = 0;
-        let mut hist = ChangedKeys::open(self.rows, keys, revision)?;
-        while let Some((key, superseded)) = hist.change() {
-            let existed = i64::from(superseded != Revision::NONE);
-            let exists = i64::from(self.rows.get(Family::Cur, key)?.is_some());
-            growth += exists - existed;
-            hist.advance()?;
-        }
-        Ok(growth)
-    }
-
-    /// Fetches the values that the walk left out.
-    fn fetch(&self, found: Decoded) -> Result<Vec<KeyValue>, Error> {
-        let Decoded {
-            mut kvs, unread, ..
-        } = found;
-        for batch in unread.chunks(FETCH_ROWS) {
-            let rows = self.versions(batch.iter().map(|(_, revision)| *revision))?;
-            for ((index, _), row) in batch.iter().zip(rows) {
-                kvs[*index] = decode_kv(&row)?;
+    /// Reads from family `key` what the `versions` lack for `output`.
+    fn fetch(&self, versions: &mut [DecodedVersion], output: ScanOutput) -> Result<(), Error> {
+        let mut incomplete: Vec<(Revision, &mut DecodedVersion)> = versions
+            .iter_mut()
+            .filter_map(|version| match (version.unread, output) {
+                (Unread::Everything(row), _) | (Unread::Value(row), ScanOutput::Values) => {
+                    Some((row, version))
+                }
+                _ => None,
+            })
+            .collect();
+        for batch in incomplete.chunks_mut(FETCH_ROWS) {
+            let rows = self.versions(batch.iter().map(|(row, _)| *row))?;
+            for ((_, version), row) in batch.iter_mut().zip(rows) {
+                version.kv = decode_shared_kv(&row)?;
+                version.unread = Unread::Nothing;
             }
         }
-        Ok(kvs)
+        Ok(())
     }
 
     /// Rows of family `key` that must be there.
@@ -502,21 +477,23 @@ trait Sink {
 }
 
 /// Collects decoded versions.
+#[derive(Default)]
 struct Decoded {
-    output: ScanOutput,
-    kvs: Vec<KeyValue>,
-    /// Places in `kvs` whose version is still to be read from family `key`.
-    unread: Vec<(usize, Revision)>,
+    versions: Vec<DecodedVersion>,
 }
 
-impl Decoded {
-    fn new(output: ScanOutput) -> Self {
-        Self {
-            output,
-            kvs: Vec::new(),
-            unread: Vec::new(),
-        }
-    }
+/// A KeyValue, as far as it is read.
+struct DecodedVersion {
+    kv: KeyValue,
+    unread: Unread,
+}
+
+/// The part of a KeyValue that is still to be read, and the row of family `key` that has it.
+#[derive(Clone, Copy)]
+enum Unread {
+    Nothing,
+    Value(Revision),
+    Everything(Revision),
 }
 
 impl Sink for Decoded {
@@ -525,16 +502,22 @@ impl Sink for Decoded {
             Row::Owned(row) => row,
             Row::Borrowed(row) => Bytes::copy_from_slice(row),
         })?;
-        if current.encoded.is_none() && self.output == ScanOutput::Values {
-            self.unread.push((self.kvs.len(), current.revision));
-        }
-        self.kvs.push(current.kv);
+        let unread = match current.encoded {
+            Some(_) => Unread::Nothing,
+            None => Unread::Value(current.revision),
+        };
+        self.versions.push(DecodedVersion {
+            kv: current.kv,
+            unread,
+        });
         Ok(())
     }
 
     fn add_superseded(&mut self, revision: Revision) -> Result<(), Error> {
-        self.unread.push((self.kvs.len(), revision));
-        self.kvs.push(KeyValue::default());
+        self.versions.push(DecodedVersion {
+            kv: KeyValue::default(),
+            unread: Unread::Everything(revision),
+        });
         Ok(())
     }
 }
@@ -640,49 +623,6 @@ impl<R: Read> Sink for Encoded<'_, R> {
     }
 }
 
-/// The keys of a range that changed after a revision, each with the version that its first such change superseded.
-struct ChangedKeys<'a> {
-    cursor: Box<dyn Cursor + 'a>,
-    revision: i64,
-    change: Option<(Vec<u8>, Revision)>,
-}
-
-impl<'a> ChangedKeys<'a> {
-    fn open<R: Read>(rows: &'a R, keys: KeyRange<'_>, revision: i64) -> Result<Self, Error> {
-        let lower = rows::hist_prefix(keys.lower);
-        let upper = keys.upper.map(rows::hist_prefix);
-        let mut changes = Self {
-            cursor: rows.scan(Family::Hist, &lower, upper.as_deref(), Direction::Ascending)?,
-            revision,
-            change: None,
-        };
-        changes.advance()?;
-        Ok(changes)
-    }
-
-    fn change(&self) -> Option<(&Vec<u8>, Revision)> {
-        self.change.as_ref().map(|(key, revision)| (key, *revision))
-    }
-
-    /// To the next changed key.
-    fn advance(&mut self) -> Result<(), Error> {
-        let previous = self.change.take();
-        while self.cursor.is_valid() {
-            let (key, superseding) = rows::decode_hist_key(self.cursor.key())?;
-            let is_same_key = previous
-                .as_ref()
-                .is_some_and(|(previous, _)| *previous == key);
-            if !is_same_key && superseding.main > self.revision {
-                let superseded = rows::decode_superseded(self.cursor.value())?;
-                self.change = Some((key, superseded.revision));
-                return Ok(());
-            }
-            self.cursor.next()?;
-        }
-        Ok(())
-    }
-}
-
 /// The limit of a request, if it has one.
 fn limit(r: &RangeRequest) -> Option<usize> {
     usize::try_from(r.limit).ok().filter(|limit| *limit > 0)
@@ -691,7 +631,7 @@ fn limit(r: &RangeRequest) -> Option<usize> {
 /// How many keys must be read before filtering and sorting. One more than the limit shows whether there are more, and
 /// takes part in the sort, as in etcd. With a filter, or an explicit order other than ascending keys, all keys must be
 /// read.
-fn read_limit(r: &RangeRequest) -> Option<usize> {
+pub(crate) fn read_limit(r: &RangeRequest) -> Option<usize> {
     let in_key_order = r.sort_order() == SortOrder::None
         || (r.sort_target() == SortTarget::Key && r.sort_order() == SortOrder::Ascend);
     let read = limit(r)?.saturating_add(1);
@@ -705,22 +645,22 @@ fn is_filtered(r: &RangeRequest) -> bool {
         || r.max_create_revision != 0
 }
 
-fn filter(r: &RangeRequest, kvs: &mut Vec<KeyValue>) {
+/// Whether a version is within the request's bounds of revisions. A bound of 0 is not set.
+fn passes_filters(r: &RangeRequest, kv: &KeyValue) -> bool {
     let within =
         |value: i64, min: i64, max: i64| (max == 0 || value <= max) && (min == 0 || value >= min);
-    kvs.retain(|kv| {
-        within(kv.mod_revision, r.min_mod_revision, r.max_mod_revision)
-            && within(
-                kv.create_revision,
-                r.min_create_revision,
-                r.max_create_revision,
-            )
-    });
+
+    within(kv.mod_revision, r.min_mod_revision, r.max_mod_revision)
+        && within(
+            kv.create_revision,
+            r.min_create_revision,
+            r.max_create_revision,
+        )
 }
 
 /// Sorts as requested. A target without an order means ascending, as in etcd. Equal items stay in key order, also in a
 /// descending sort, as Go's sort leaves short lists.
-fn sort(r: &RangeRequest, kvs: &mut [KeyValue]) {
+fn sort(r: &RangeRequest, versions: &mut [DecodedVersion]) {
     let compare = |a: &KeyValue, b: &KeyValue| match r.sort_target() {
         SortTarget::Key => a.key.cmp(&b.key),
         SortTarget::Version => a.version.cmp(&b.version),
@@ -729,10 +669,10 @@ fn sort(r: &RangeRequest, kvs: &mut [KeyValue]) {
         SortTarget::Value => a.value.cmp(&b.value),
     };
     match (r.sort_target(), r.sort_order()) {
-        (_, SortOrder::Descend) => kvs.sort_by(|a, b| compare(b, a)),
+        (_, SortOrder::Descend) => versions.sort_by(|a, b| compare(&b.kv, &a.kv)),
         // They come in the order of keys.
         (SortTarget::Key, _) => {}
-        _ => kvs.sort_by(compare),
+        _ => versions.sort_by(|a, b| compare(&a.kv, &b.kv)),
     }
 }
 
@@ -751,6 +691,15 @@ pub(crate) fn decode_row_key(row: &[u8]) -> Result<RowKey, Error> {
 
 /// Reads the value of a row of family `key`.
 pub(crate) fn decode_kv(row: &[u8]) -> Result<KeyValue, Error> {
+    decode_kv_from(row)
+}
+
+/// Like [`decode_kv`], but key and value share the memory of the row.
+pub(crate) fn decode_shared_kv(row: &Bytes) -> Result<KeyValue, Error> {
+    decode_kv_from(row.clone())
+}
+
+fn decode_kv_from(row: impl Buf) -> Result<KeyValue, Error> {
     KeyValue::decode(row)
         .map_err(|error| Error::Damaged(format!("a row of family key is no KeyValue: {error}")))
 }

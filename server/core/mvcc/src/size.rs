@@ -1,7 +1,7 @@
 //! The bytes that rows take in etcd's database, and that keys take with their values.
 
 use crate::{
-    engine::{Direction, Family, Read},
+    engine::{Family, Read},
     error::Error,
     import::is_internal_row,
     rows,
@@ -29,9 +29,7 @@ impl<S: Read> View<S> {
             (_, Some(encoded)) => Ok(encoded.len() as u64),
             (revision, None) => reader.version(revision).map(|kv| kv.len() as u64),
         };
-        let mut cursor = self
-            .snapshot
-            .scan(Family::Cur, lower, upper, Direction::Ascending)?;
+        let mut cursor = self.snapshot.scan(Family::Cur, lower, upper)?;
         let mut bytes = 0;
         while cursor.is_valid() {
             bytes += length(cursor.value())?;
@@ -49,7 +47,7 @@ pub(crate) fn sum_row_bytes(
     let mut bytes = 0;
     let is_counted = |family: &Family| !Family::DERIVED.contains(family) && wanted(*family);
     for family in Family::ALL.into_iter().filter(is_counted) {
-        let mut cursor = snapshot.scan(family, b"", None, Direction::Ascending)?;
+        let mut cursor = snapshot.scan(family, b"", None)?;
         while cursor.is_valid() {
             if !is_internal_row(family, cursor.key()) {
                 bytes += rows::row_bytes(cursor.key().len(), cursor.value().len());

@@ -14,11 +14,13 @@ use crate::{
     bucket_keys::BucketKeys,
     compaction::{CompactionHash, Compactions},
     counts::Counts,
-    engine::{Direction, Engine, Family, Read},
+    engine::{Engine, Family, Read},
     error::Error,
     hash::{KEPT_HASHES, KeyValueHash},
     newest::VersionCache,
-    reader::{KeyRange, ReadBudget, Reader, decode_row_key},
+    reader::{KeyRange, ReadBudget, Reader, decode_row_key, read_limit},
+    recent::RecentChanges,
+    revision::Revision,
     rows::{self, Counters},
     txn::BranchPath,
     write::{Writer, first_lease_keys, lease_keys},
@@ -26,6 +28,10 @@ use crate::{
 
 /// Fewer keys are looked up as fast one by one.
 const MIN_PREFETCHED: usize = 4;
+
+/// See [`View::visits_few_rows`].
+const FEW_KEYS: u64 = 512;
+const FEW_CHANGES: usize = 8192;
 
 /// The revision store on an engine. One thread writes to it; readers use its views.
 #[derive(Debug)]
@@ -46,6 +52,7 @@ pub struct View<S> {
     pub(crate) counts: Counts,
     pub(crate) counters: Counters,
     pub(crate) compacted: i64,
+    pub(crate) recent: RecentChanges,
     /// Hashes of compactions, the oldest revision first; all views share them.
     hashes: Arc<Mutex<Vec<KeyValueHash>>>,
 }
@@ -78,6 +85,7 @@ impl<E: Engine> Store<E> {
             snapshot,
             counters,
             compacted: scheduled.max(finished),
+            recent: RecentChanges::after(counters.revision),
             hashes: Arc::default(),
         };
 
@@ -245,6 +253,21 @@ impl<S: Read> View<S> {
         }
     }
 
+    /// Whether a range visits few rows besides those that it returns. A filter or a sort visits all keys of the range. A
+    /// past revision needs the changes since then, or the history of the range.
+    pub fn visits_few_rows(&self, r: &RangeRequest) -> bool {
+        let visits_all_keys = !r.count_only && read_limit(r).is_none();
+        let is_current = r.revision <= 0 || r.revision >= self.revision();
+        let has_few_changes = || {
+            let start = Revision::start(r.revision + 1);
+            let window = self.recent.between(start, self.revision());
+            window.start == start && window.max_len() <= FEW_CHANGES
+        };
+        r.range_end.is_empty()
+            || (!visits_all_keys && (is_current || has_few_changes()))
+            || self.key_count_at_most(&r.key, &r.range_end) <= FEW_KEYS
+    }
+
     /// Answers a range.
     ///
     /// # Errors
@@ -310,6 +333,7 @@ impl<S: Read> View<S> {
             rows: &self.snapshot,
             counts: &self.counts,
             newest: None,
+            recent: Some(&self.recent),
             revision: self.counters.revision,
             compacted: self.compacted,
             budget: ReadBudget::new(max_bytes),
@@ -342,7 +366,7 @@ impl<S: Read> View<S> {
 /// The first family that has a row.
 pub(crate) fn first_nonempty_family<R: Read>(rows: &R) -> Result<Option<Family>, Error> {
     for family in Family::ALL {
-        let cursor = rows.scan(family, b"", None, Direction::Ascending)?;
+        let cursor = rows.scan(family, b"", None)?;
         if cursor.is_valid() {
             return Ok(Some(family));
         }

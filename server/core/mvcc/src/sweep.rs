@@ -15,7 +15,7 @@ use itertools::Either;
 
 use crate::{
     batch::WriteBatch,
-    engine::{Direction, Family, Read},
+    engine::{Family, Read},
     error::Error,
     reader::decode_row_key,
     revision::Revision,
@@ -125,7 +125,7 @@ impl Sweep {
         step: &mut SweepStep,
     ) -> Result<Option<Bytes>, Error> {
         let end = scan.end.as_deref();
-        let mut cursor = rows.scan(scan.family, &scan.next, end, Direction::Ascending)?;
+        let mut cursor = rows.scan(scan.family, &scan.next, end)?;
         while cursor.is_valid() {
             if !step.has_capacity() {
                 return Ok(Some(Bytes::copy_from_slice(cursor.key())));

@@ -446,7 +446,9 @@ impl Harness {
     fn check_history(&mut self, view: &View<MemSnapshot>) {
         let from = self.rng.random_range(0..self.model.revision + 2);
         if from < self.model.compacted {
-            let read = view.history(Revision::start(from), 1, |_, _| true);
+            let read = view.history(Revision::start(from), 1, |_, _| {
+                crate::Selection::EventWithPrevious
+            });
             assert_eq!(read, Err(Error::Compacted));
             return;
         }
@@ -455,7 +457,9 @@ impl Harness {
         let mut next = Revision::start(from);
         while next.main <= view.revision() {
             let max_bytes = self.rng.random_range(1..1000);
-            let piece = view.history(next, max_bytes, |_, _| true).unwrap();
+            let piece = view
+                .history(next, max_bytes, |_, _| crate::Selection::EventWithPrevious)
+                .unwrap();
             next = piece.next;
             for (place, event) in piece.events {
                 match found.last_mut() {
@@ -484,6 +488,32 @@ impl Harness {
             }
         }
         assert_eq!(found.len(), expected.count());
+    }
+
+    /// A reader that skips some changes gets exactly the others, in pieces of any size.
+    fn check_selected_history(&mut self, view: &View<MemSnapshot>) {
+        let from = Revision::start(self.random_revision().max(self.model.compacted));
+        let lowest_key = self.random_key();
+        let all = view.history(from, usize::MAX, |_, _| crate::Selection::Event);
+        let mut expected = all.unwrap().events;
+        expected.retain(|(_, event)| event.key >= lowest_key);
+
+        let select = |_, key: &[u8]| {
+            if key >= &lowest_key[..] {
+                crate::Selection::Event
+            } else {
+                crate::Selection::Skip
+            }
+        };
+        let mut found = Vec::new();
+        let mut next = from;
+        while next.main <= view.revision() {
+            let max_bytes = self.rng.random_range(1..1000);
+            let piece = view.history(next, max_bytes, select).unwrap();
+            next = piece.next;
+            found.extend(piece.events);
+        }
+        assert_eq!(found, expected);
     }
 
     /// One batch of several requests.
@@ -524,6 +554,7 @@ impl Harness {
         assert_eq!(before + growth, stored as i64);
         self.check_view(&committed.view);
         self.check_history(&committed.view);
+        self.check_selected_history(&committed.view);
     }
 
     fn check_put(&mut self, writer: &mut Writer<'_, MemEngine>) {
@@ -797,6 +828,7 @@ impl Harness {
         view.check().unwrap();
         self.check_view(&view);
         self.check_history(&view);
+        self.check_selected_history(&view);
     }
 
     /// Goes on with an import of what etcd has of the store.
@@ -907,8 +939,8 @@ fn import(rows: &MemSnapshot, wanted: impl Fn(RowKey) -> bool) -> Arc<MemEngine>
 }
 
 fn all_rows(rows: &MemSnapshot, family: Family) -> Vec<(Vec<u8>, Vec<u8>)> {
-    use crate::{Direction, Read};
-    let mut cursor = rows.scan(family, b"", None, Direction::Ascending).unwrap();
+    use crate::Read;
+    let mut cursor = rows.scan(family, b"", None).unwrap();
     let mut found = Vec::new();
     while cursor.is_valid() {
         found.push((cursor.key().to_vec(), cursor.value().to_vec()));
@@ -1073,7 +1105,9 @@ fn self_superseding_change_is_damage() {
     batch.put(Family::Hist, rows::hist_key(b"a", change), row);
     engine.write(batch).unwrap();
     let view = Store::open(engine).unwrap().view();
-    let read = view.history(Revision::start(2), usize::MAX, |_, _| true);
+    let read = view.history(Revision::start(2), usize::MAX, |_, _| {
+        crate::Selection::EventWithPrevious
+    });
     assert!(matches!(read, Err(Error::Damaged(_))), "{read:?}");
 }
 

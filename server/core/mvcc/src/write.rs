@@ -4,12 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use proto::{
-    etcdserverpb::{
-        DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
-        RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
-    },
-    mvccpb::KeyValue,
+use proto::etcdserverpb::{
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    ResponseHeader, TxnRequest, TxnResponse,
 };
 
 use crate::{
@@ -18,13 +15,13 @@ use crate::{
     changes::{Change, Changes, Previous},
     compaction::CompactionHash,
     counts::Counts,
-    engine::{Direction, Engine, Family, Read},
+    engine::{Engine, Family, Read},
     error::Error,
     event::EventKind,
     key_value::KeyValueRef,
     newest::{VersionCache, VersionInfo},
     overlay::{Overlaid, Overlay},
-    reader::{KeyRange, ReadBudget, Reader, ScanOutput},
+    reader::{KeyRange, ReadBudget, Reader, ScanOutput, decode_shared_kv},
     revision::{Revision, RowKey},
     rows::{self, Counters, Superseded},
     store::{Store, View},
@@ -154,6 +151,7 @@ impl<'a, E: Engine> Writer<'a, E> {
             rows,
             counts: &self.counts,
             newest: Some(&self.newest),
+            recent: None,
             revision: self.visible_revision(),
             compacted: self.compacted,
             budget: ReadBudget::default(),
@@ -340,6 +338,11 @@ impl<'a, E: Engine> Writer<'a, E> {
             failpoint::COMPACT_AFTER_COMMIT_SCHEDULED.hit();
         }
 
+        let changes = Changes::new(batch, self.changes);
+        self.store
+            .view_ref()
+            .recent
+            .append(changes.without_values(), self.compacted);
         let compaction_hash = self.store.publish(
             self.counts,
             self.counters,
@@ -348,7 +351,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         )?;
         Ok(Committed {
             view: self.store.view(),
-            changes: Changes::new(batch, self.changes),
+            changes,
             compaction_hash,
         })
     }
@@ -367,7 +370,7 @@ impl<'a, E: Engine> Writer<'a, E> {
             let prev = old
                 .as_ref()
                 .and_then(|old| old.encoded.as_ref())
-                .map(decode)
+                .map(decode_shared_kv)
                 .transpose()?;
             (old, prev)
         } else {
@@ -628,6 +631,9 @@ impl<'a, E: Engine> Writer<'a, E> {
         };
         let growth = length as i64 - old.as_ref().map_or(0, |old| old.newest.length as i64);
 
+        let superseded = old
+            .as_ref()
+            .map_or(Revision::NONE, |old| old.newest.revision);
         let previous = old.and_then(|OldVersion { newest, encoded }| {
             if newest.revision.main <= self.counters.revision {
                 let kept = encoded.filter(|encoded| {
@@ -645,7 +651,8 @@ impl<'a, E: Engine> Writer<'a, E> {
         });
 
         self.changes.push(Change {
-            revision: self.counters.revision + 1,
+            revision: self.next_revision(),
+            superseded,
             kind,
             key,
             kv,
@@ -679,7 +686,7 @@ pub(crate) fn first_lease_keys<R: Read>(
         .checked_add(1)
         .map(u64::to_be_bytes);
     let upper = next_lease.as_ref().map(|id| &id[..]);
-    let mut cursor = rows.scan(Family::LeaseKey, &lower, upper, Direction::Ascending)?;
+    let mut cursor = rows.scan(Family::LeaseKey, &lower, upper)?;
     let mut keys = Vec::new();
     while cursor.is_valid() && keys.len() < limit {
         keys.push(Bytes::copy_from_slice(&cursor.key()[lower.len()..]));
@@ -693,10 +700,4 @@ fn header(revision: i64) -> ResponseHeader {
         revision,
         ..ResponseHeader::default()
     }
-}
-
-fn decode(encoded: &Bytes) -> Result<KeyValue, Error> {
-    // From Bytes, so that key and value share the row.
-    KeyValue::decode(encoded.clone())
-        .map_err(|error| Error::Damaged(format!("a row of family key is no KeyValue: {error}")))
 }

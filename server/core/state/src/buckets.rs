@@ -4,7 +4,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use mvcc::{Direction, Engine, Family, Import, Read};
+use mvcc::{Engine, Family, Import, Read};
 use prost::Message;
 use proto::{etcdserverpb::AlarmMember, leasepb};
 
@@ -217,7 +217,7 @@ fn export_chunk<S: Read, K: BucketSink>(
     limit: usize,
 ) -> Result<Option<Vec<u8>>, CopyError<K::Error>> {
     let mut cursor = snapshot
-        .scan(family, from, None, Direction::Ascending)
+        .scan(family, from, None)
         .map_err(mvcc::Error::from)?;
     let mut bytes = 0;
     while cursor.is_valid() {

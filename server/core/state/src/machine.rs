@@ -546,7 +546,7 @@ pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
 
 pub(crate) fn all_rows<R: Read>(rows: &R, family: Family) -> Result<Vec<(Bytes, Bytes)>, Fatal> {
     let mut found = Vec::new();
-    let mut cursor = rows.scan(family, b"", None, mvcc::Direction::Ascending)?;
+    let mut cursor = rows.scan(family, b"", None)?;
     while cursor.is_valid() {
         found.push((
             Bytes::copy_from_slice(cursor.key()),

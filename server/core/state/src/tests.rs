@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use mvcc::{Direction, Engine, Family, MemEngine, Read};
+use mvcc::{Engine, Family, MemEngine, Read};
 use prost::Message;
 use proto::{
     etcdserverpb::{
@@ -142,9 +142,7 @@ fn run(machine: &mut Machine<MemEngine>, log: &Log) -> Replies {
 fn all_rows(engine: &MemEngine) -> Vec<(Family, Bytes, Bytes)> {
     let mut rows = Vec::new();
     for family in Family::ALL {
-        let mut cursor = engine
-            .scan(family, b"", None, Direction::Ascending)
-            .unwrap();
+        let mut cursor = engine.scan(family, b"", None).unwrap();
         while cursor.is_valid() {
             let key = Bytes::copy_from_slice(cursor.key());
             let mut value = Bytes::copy_from_slice(cursor.value());

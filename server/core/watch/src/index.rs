@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
+use mvcc::Selection;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::watcher::{Interest, Keys, WatcherKey};
@@ -23,15 +24,21 @@ pub enum Demand {
     History,
 }
 
-/// Watchers by interest. Any number of watchers with equal interest form one entry. A single key is found in constant
-/// time. For ranges, all that begin before the key are scanned.
+/// Ranges that have the same common prefix, each as its interest and its keys.
+type RangesByPrefix = FxHashMap<Bytes, Vec<(InterestKey, Keys)>>;
+
+/// Watchers by interest. Any number of watchers with equal interest form one entry.
+///
+/// A range is filed under the prefix that all its keys have in common. So finding the watchers of a key takes one lookup
+/// for each length that those prefixes have, however many other ranges are watched.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     next_key: InterestKey,
     interests: FxHashMap<Arc<Interest>, InterestKey>,
     groups: FxHashMap<InterestKey, Group>,
     keys: FxHashMap<Bytes, Vec<InterestKey>>,
-    ranges: BTreeMap<Bytes, Vec<(InterestKey, Option<Bytes>)>>,
+    /// By the length of their common prefix.
+    ranges: BTreeMap<usize, RangesByPrefix>,
     /// How many interests ask for previous values.
     with_previous: usize,
 }
@@ -60,9 +67,13 @@ impl Index {
         self.groups.insert(key, group);
         match &interest.keys {
             Keys::One(single) => self.keys.entry(single.clone()).or_default().push(key),
-            Keys::Range { lower, upper } => {
-                let same_start = self.ranges.entry(lower.clone()).or_default();
-                same_start.push((key, upper.clone()));
+            range @ Keys::Range { .. } => {
+                let prefix = range.common_prefix();
+                let same_length = self.ranges.entry(prefix.len()).or_default();
+                same_length
+                    .entry(prefix)
+                    .or_default()
+                    .push((key, range.clone()));
             }
         }
     }
@@ -98,17 +109,33 @@ impl Index {
     }
 
     /// Calls `found` with every interest that contains the key.
-    pub fn find(&self, key: &Bytes, mut found: impl FnMut(InterestKey)) {
+    pub fn find(&self, key: &[u8], mut found: impl FnMut(InterestKey)) {
         for interest in self.keys.get(key).into_iter().flatten() {
             found(*interest);
         }
-        for (_, same_start) in self.ranges.range::<Bytes, _>(..=key) {
-            for (interest, upper) in same_start {
-                if upper.as_ref().is_none_or(|upper| key < upper) {
+        for (length, by_prefix) in self.ranges.range(..=key.len()) {
+            for (interest, range) in by_prefix.get(&key[..*length]).into_iter().flatten() {
+                if range.contains(key) {
                     found(*interest);
                 }
             }
         }
+    }
+
+    /// What the watchers of a key need of its change.
+    pub fn selection(&self, key: &[u8]) -> Selection {
+        let mut selection = Selection::Skip;
+        self.find(key, |interest| {
+            if self
+                .group(interest)
+                .is_some_and(|group| group.interest.prev_kv)
+            {
+                selection = Selection::EventWithPrevious;
+            } else if selection == Selection::Skip {
+                selection = Selection::Event;
+            }
+        });
+        selection
     }
 
     fn group_of(&mut self, interest: &Interest) -> Option<&mut Group> {
@@ -132,14 +159,77 @@ impl Index {
                     }
                 }
             }
-            Keys::Range { lower, .. } => {
-                if let Some(interests) = self.ranges.get_mut(lower) {
-                    interests.retain(|(other, _)| *other != key);
-                    if interests.is_empty() {
-                        self.ranges.remove(lower);
-                    }
-                }
+            range @ Keys::Range { .. } => self.remove_range(key, &range.common_prefix()),
+        }
+    }
+
+    fn remove_range(&mut self, key: InterestKey, prefix: &[u8]) {
+        let Some(same_length) = self.ranges.get_mut(&prefix.len()) else {
+            return;
+        };
+        if let Some(ranges) = same_length.get_mut(prefix) {
+            ranges.retain(|(other, _)| *other != key);
+            if ranges.is_empty() {
+                same_length.remove(prefix);
             }
         }
+        if same_length.is_empty() {
+            self.ranges.remove(&prefix.len());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::etcdserverpb::WatchCreateRequest;
+    use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+
+    use super::*;
+
+    /// A short key of few different bytes, so that keys often begin with each other.
+    fn random_key(rng: &mut StdRng) -> Bytes {
+        let length = rng.random_range(0..5);
+        (0..length)
+            .map(|_| *[0, 1, 2, 0xff].choose(rng).unwrap())
+            .collect()
+    }
+
+    #[test]
+    fn index_finds_the_same_watchers_as_a_scan() {
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut index = Index::default();
+        let mut watchers: Vec<(WatcherKey, Arc<Interest>)> = Vec::new();
+        for new_watcher in 0..2000 {
+            let request = WatchCreateRequest {
+                key: random_key(&mut rng),
+                range_end: random_key(&mut rng),
+                ..WatchCreateRequest::default()
+            };
+            if let Some(keys) = Keys::of(&request) {
+                let interest = Arc::new(Interest::new(keys, &request));
+                index.insert(new_watcher, &interest);
+                watchers.push((new_watcher, interest));
+            }
+            if watchers.len() > 50 {
+                let (watcher, interest) = watchers.remove(rng.random_range(0..watchers.len()));
+                index.remove(watcher, &interest);
+            }
+
+            let key = random_key(&mut rng);
+            let mut found: Vec<WatcherKey> = Vec::new();
+            index.find(&key, |interest| {
+                found.extend(&index.group(interest).unwrap().watchers)
+            });
+            found.sort_unstable();
+            let scanned = watchers
+                .iter()
+                .filter(|(_, interest)| interest.keys.contains(&key));
+            assert_eq!(found, Vec::from_iter(scanned.map(|(watcher, _)| *watcher)));
+        }
+
+        for (watcher, interest) in watchers {
+            index.remove(watcher, &interest);
+        }
+        assert!(index.ranges.is_empty() && index.keys.is_empty());
     }
 }

@@ -415,13 +415,11 @@ fn watchers_read_history_after_snapshot() {
     assert_eq!(
         taken,
         [
-            "0@6 +a3 +a5",
-            "0@6 +a6",
+            "0@6 +a3 +a5 +a6",
             "0@7 +a7",
             "2@6 +a6",
             "2@7 +a7",
-            "4@6 +a2 +a3 +a5",
-            "4@6 +a6",
+            "4@6 +a2 +a3 +a5 +a6",
             "4@7 +a7"
         ]
     );

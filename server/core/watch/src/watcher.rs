@@ -99,11 +99,23 @@ impl Keys {
         lower
     }
 
-    pub fn contains(&self, key: &Bytes) -> bool {
+    /// A prefix that all of the keys have: the bytes that the bounds of a range have in common.
+    pub fn common_prefix(&self) -> Bytes {
+        match self {
+            Self::One(key) => key.clone(),
+            Self::Range { lower, upper } => {
+                let upper = upper.as_deref().unwrap_or_default();
+                let length = lower.iter().zip(upper).take_while(|(a, b)| a == b).count();
+                lower.slice(..length)
+            }
+        }
+    }
+
+    pub fn contains(&self, key: &[u8]) -> bool {
         match self {
             Self::One(watched) => watched == key,
             Self::Range { lower, upper } => {
-                key >= lower && upper.as_ref().is_none_or(|upper| key < upper)
+                key >= &lower[..] && upper.as_deref().is_none_or(|upper| key < upper)
             }
         }
     }

@@ -55,7 +55,7 @@ mod tests {
 
     use std::collections::BTreeSet;
 
-    use mvcc::{Direction, Engine, Family, Read, WriteBatch};
+    use mvcc::{Engine, Family, Read, WriteBatch};
     use rocksdb::WaitForCompactOptions;
 
     use crate::{Options, RocksEngine, rocks::handle};
@@ -72,7 +72,7 @@ mod tests {
     }
 
     fn keys(rows: &impl Read) -> Vec<u32> {
-        let all = rows.scan(Family::Hist, b"", None, Direction::Ascending);
+        let all = rows.scan(Family::Hist, b"", None);
         let mut cursor = all.unwrap();
         let mut keys = Vec::new();
         while cursor.is_valid() {

@@ -22,12 +22,17 @@
 //!
 //! Start reading in `rocks.rs`, then `queue.rs` for the way of a batch, and `backlog.rs` for what slows it down.
 //! `layout.rs` is the folder, `manifest.rs` the repair after a power cut, `files.rs` checkpoints that move an engine to
-//! another member, and `trash.rs` the deletion of files.
+//! another member, and `trash.rs` the deletion of files. `gaps.rs` keeps deleted rows from slowing scans down, and the
+//! test in `cost.rs` holds each request to the work that it may cost.
 
 mod backlog;
+#[cfg(test)]
+mod cost;
+mod cursor;
 mod deletions;
 mod fault;
 mod files;
+mod gaps;
 mod layout;
 mod manifest;
 mod options;

@@ -59,7 +59,7 @@ struct State {
 impl Queue {
     pub fn new(database: Arc<Database>) -> Self {
         let rows = Layered {
-            base: DbSnapshot::of(&database),
+            base: DbSnapshot::of(&database, 0),
             batches: Arc::default(),
         };
         Self {
@@ -127,10 +127,11 @@ impl Queue {
     fn insert_all(&self, _draining: &MutexGuard<'_, ()>) -> Result<(), EngineError> {
         let db = &self.database.db;
         self.backlog.update(db);
-        let (batches, bytes) = {
+        let (batches, bytes, generation) = {
             let mut state = self.state.lock();
             state.waiting = Size::default();
-            (Arc::clone(&state.rows.batches), state.bytes)
+            let generation = state.rows.base.generation + 1;
+            (Arc::clone(&state.rows.batches), state.bytes, generation)
         };
         if batches.is_empty() {
             return Ok(());
@@ -140,6 +141,12 @@ impl Queue {
         for family in Family::ALL {
             let handle = handle(db, family)?;
             let mut changes = last_changes(&batches, family);
+            if !changes.is_empty() {
+                let puts = changes
+                    .iter()
+                    .filter_map(|(key, value)| value.map(|_| *key));
+                self.database.gaps(family).before_write(generation, puts);
+            }
             // Range tombstones would slow the lookups in the other families.
             if family == Family::Hist {
                 let deleted: Vec<_> = changes
@@ -162,7 +169,7 @@ impl Queue {
         db.write_opt(rows, &options)
             .map_err(|cause| engine_error("write a batch", &cause))?;
 
-        let base = DbSnapshot::of(&self.database);
+        let base = DbSnapshot::of(&self.database, generation);
         let mut state = self.state.lock();
         let batches = state.rows.batches[batches.len()..].into();
         let before = std::mem::replace(&mut state.rows, Layered { base, batches });

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mvcc::{Cursor, Direction, Engine, EngineError, Family, Fault, Read, WriteBatch};
+use mvcc::{Cursor, Engine, EngineError, Family, Fault, Read, WriteBatch};
 use rocksdb::{
     BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, ErrorKind, FlushOptions,
     ReadOptions, ReadTier,
@@ -22,6 +22,7 @@ use rustix::fs::{FlockOperation, fcntl_lock};
 use crate::{
     backlog::{self, Backlog},
     fault::fault_of_message,
+    gaps::Gaps,
     layout::{self, OpenError},
     manifest,
     options::{Options, database_options},
@@ -57,7 +58,14 @@ pub struct RocksEngine {
 /// An open database. The fields are dropped in this order: the database is closed, then its folder may go.
 pub(crate) struct Database {
     pub db: DB,
+    gaps: [Gaps; Family::ALL.len()],
     location: Location,
+}
+
+impl Database {
+    pub fn gaps(&self, family: Family) -> &Gaps {
+        &self.gaps[family as usize]
+    }
 }
 
 /// Where a database is on disk.
@@ -88,7 +96,11 @@ impl Drop for Location {
 
 impl RocksEngine {
     fn new(db: DB, location: Location) -> Self {
-        let queue = Arc::new(Queue::new(Arc::new(Database { db, location })));
+        let queue = Arc::new(Queue::new(Arc::new(Database {
+            db,
+            gaps: Default::default(),
+            location,
+        })));
         let to_drain = Arc::clone(&queue);
         let to_flush = Arc::clone(&queue);
         Self {
@@ -185,14 +197,7 @@ impl RocksEngine {
         for family in Family::ALL {
             let mut options = ReadOptions::default();
             options.fill_cache(false);
-            let mut cursor = scan(
-                self.drained_db()?,
-                options,
-                family,
-                b"",
-                None,
-                Direction::Ascending,
-            )?;
+            let mut cursor = scan(self.drained_db()?, options, family, b"", None)?;
             while cursor.is_valid() {
                 rows += 1;
                 cursor.next()?;
@@ -215,8 +220,12 @@ impl RocksEngine {
         Ok(Self::new(db, location))
     }
 
+    pub(crate) fn database(&self) -> &Database {
+        self.queue.database()
+    }
+
     pub(crate) fn db(&self) -> &DB {
-        &self.queue.database().db
+        &self.database().db
     }
 
     /// RocksDB with all batches that were written so far.
@@ -360,10 +369,9 @@ impl Read for RocksEngine {
         family: Family,
         lower: &[u8],
         upper: Option<&[u8]>,
-        direction: Direction,
     ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
         let options = ReadOptions::default();
-        scan(self.drained_db()?, options, family, lower, upper, direction)
+        scan(self.drained_db()?, options, family, lower, upper)
     }
 }
 
@@ -545,10 +553,10 @@ mod tests {
             let rows = engine.snapshot().unwrap();
             assert!(rows.0.batches.len() <= 256);
             let count = rows.get(Family::Meta, b"count").unwrap();
-            let cursor = rows
-                .scan(Family::Cur, b"", None, Direction::Descending)
-                .unwrap();
+            let mut cursor = rows.scan(Family::Cur, b"", None).unwrap();
             assert_eq!(cursor.key(), count.unwrap_or_default());
+            cursor.next().unwrap();
+            assert!(!cursor.is_valid(), "a deleted row is visible");
         };
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| {
@@ -749,10 +757,6 @@ mod tests {
         let engine = RocksEngine::open(&folder, &Options::default()).unwrap();
         let error = engine.get(Family::Key, b"a").unwrap_err().to_string();
         assert!(error.contains("read a row of family key"), "{error}");
-        assert!(
-            engine
-                .scan(Family::Key, b"", None, Direction::Ascending)
-                .is_err()
-        );
+        assert!(engine.scan(Family::Key, b"", None).is_err());
     }
 }

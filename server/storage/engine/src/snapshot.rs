@@ -1,13 +1,16 @@
 //! Reads of RocksDB, and the immutable states that readers hold.
 
-use std::{ptr::NonNull, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use mvcc::{Cursor, Direction, EngineError, Family, Layered, Read};
-use rocksdb::{DB, DBRawIterator, ReadOptions, Snapshot};
+use mvcc::{Cursor, EngineError, Family, Layered, Read};
+use rocksdb::{DB, ReadOptions, Snapshot};
 use self_cell::self_cell;
 
-use crate::rocks::{Database, engine_error, handle};
+use crate::{
+    cursor::{GapCursor, NoRows, RocksCursor},
+    rocks::{Database, engine_error, handle},
+};
 
 /// What a scan of all revisions reads at once, if it bypasses the cache. Each block would otherwise be a system call.
 const READ_AHEAD_BYTES: usize = 256 << 10;
@@ -40,9 +43,8 @@ impl Read for RocksSnapshot {
         family: Family,
         lower: &[u8],
         upper: Option<&[u8]>,
-        direction: Direction,
     ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
-        self.0.scan(family, lower, upper, direction)
+        self.0.scan(family, lower, upper)
     }
 }
 
@@ -65,27 +67,34 @@ mod held {
 #[derive(Clone)]
 pub(crate) struct DbSnapshot {
     held: Arc<held::Held>,
+    /// The number of writes to RocksDB that it includes; see `gaps.rs`.
+    pub generation: u64,
     fills_cache: bool,
 }
 
 impl DbSnapshot {
-    pub fn of(database: &Arc<Database>) -> Self {
+    pub fn of(database: &Arc<Database>, generation: u64) -> Self {
         let held = held::Held::new(Arc::clone(database), |database| database.db.snapshot());
         Self {
             held: Arc::new(held),
+            generation,
             fills_cache: true,
         }
     }
 
-    fn options(&self) -> ReadOptions {
+    pub fn options(&self) -> ReadOptions {
         let mut options = ReadOptions::default();
         options.fill_cache(self.fills_cache);
         options.set_snapshot(self.held.borrow_dependent());
         options
     }
 
+    pub fn database(&self) -> &Database {
+        self.held.borrow_owner()
+    }
+
     fn db(&self) -> &DB {
-        &self.held.borrow_owner().db
+        &self.database().db
     }
 }
 
@@ -103,19 +112,26 @@ impl Read for DbSnapshot {
         family: Family,
         lower: &[u8],
         upper: Option<&[u8]>,
-        direction: Direction,
     ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
+        // A snapshot that does not fill the cache is read once, so it gains nothing from gaps.
+        if self.fills_cache && !is_empty_range(lower, upper) {
+            return Ok(Box::new(GapCursor::open(self, family, lower, upper)?));
+        }
+
         let mut options = self.options();
         // Hashes read from the first revision, and snapshots up to the last.
         let is_long = family == Family::Key && (lower.is_empty() || upper.is_none());
-        if is_long && !self.fills_cache && direction == Direction::Ascending {
+        if is_long {
             options.set_readahead_size(READ_AHEAD_BYTES);
         }
-        scan(self.db(), options, family, lower, upper, direction)
+        scan(self.db(), options, family, lower, upper)
     }
 }
 
-fn family_error(what: &'static str, family: Family) -> impl FnOnce(rocksdb::Error) -> EngineError {
+pub(crate) fn family_error(
+    what: &'static str,
+    family: Family,
+) -> impl FnOnce(rocksdb::Error) -> EngineError {
     move |cause| {
         let action = format!("{what} of family {}", family.name());
         engine_error(action, &cause)
@@ -151,106 +167,20 @@ pub(crate) fn multi_get(
 
 pub(crate) fn scan<'a>(
     db: &'a DB,
-    mut options: ReadOptions,
+    options: ReadOptions,
     family: Family,
     lower: &[u8],
     upper: Option<&[u8]>,
-    direction: Direction,
 ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
-    if upper.is_some_and(|upper| upper <= lower) {
-        // RocksDB's behaviour for crossed bounds is undefined.
+    if is_empty_range(lower, upper) {
         return Ok(Box::new(NoRows));
     }
-    options.set_iterate_lower_bound(lower);
-    if let Some(upper) = upper {
-        options.set_iterate_upper_bound(upper);
-    }
-    let mut rows = db.raw_iterator_cf_opt(handle(db, family)?, options);
-    match direction {
-        Direction::Ascending => rows.seek_to_first(),
-        Direction::Descending => rows.seek_to_last(),
-    }
-    let mut cursor = RocksCursor {
-        rows,
-        family,
-        direction,
-        row: None,
-    };
-    cursor.update_row()?;
-    Ok(Box::new(cursor))
+    Ok(Box::new(RocksCursor::open(
+        db, options, family, lower, upper,
+    )?))
 }
 
-struct NoRows;
-
-impl Cursor for NoRows {
-    fn is_valid(&self) -> bool {
-        false
-    }
-    fn key(&self) -> &[u8] {
-        &[]
-    }
-    fn value(&self) -> &[u8] {
-        &[]
-    }
-    fn next(&mut self) -> Result<(), EngineError> {
-        Ok(())
-    }
-}
-
-struct RocksCursor<'a> {
-    rows: DBRawIterator<'a>,
-    family: Family,
-    direction: Direction,
-    /// The key and the value that `rows` is on. Each question to RocksDB costs a noticeable part of a move.
-    row: Option<[NonNull<[u8]>; 2]>,
-}
-
-impl RocksCursor<'_> {
-    #[allow(unsafe_code)]
-    fn row(&self) -> [&[u8]; 2] {
-        // SAFETY: RocksDB keeps both slices until the iterator moves or is dropped. Either needs `self` exclusively, and
-        // each move is followed by `update_row`.
-        self.row
-            .map_or([&[]; 2], |row| row.map(|part| unsafe { part.as_ref() }))
-    }
-
-    /// Updates `row` after a move. An iterator that hit an error looks like one at its end; only its status differs.
-    fn update_row(&mut self) -> Result<(), EngineError> {
-        self.row = self
-            .rows
-            .item()
-            .map(|(key, value)| [key.into(), value.into()]);
-        if self.is_valid() {
-            Ok(())
-        } else {
-            self.rows
-                .status()
-                .map_err(family_error("scan rows", self.family))
-        }
-    }
-}
-
-impl Cursor for RocksCursor<'_> {
-    fn is_valid(&self) -> bool {
-        self.row.is_some()
-    }
-
-    fn key(&self) -> &[u8] {
-        self.row()[0]
-    }
-
-    fn value(&self) -> &[u8] {
-        self.row()[1]
-    }
-
-    fn next(&mut self) -> Result<(), EngineError> {
-        if !self.is_valid() {
-            return Ok(());
-        }
-        match self.direction {
-            Direction::Ascending => self.rows.next(),
-            Direction::Descending => self.rows.prev(),
-        }
-        self.update_row()
-    }
+/// RocksDB's behaviour for crossed bounds is undefined, so it must not get them.
+fn is_empty_range(lower: &[u8], upper: Option<&[u8]>) -> bool {
+    upper.is_some_and(|upper| upper <= lower)
 }

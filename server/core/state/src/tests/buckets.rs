@@ -283,7 +283,9 @@ fn answers(view: &View<MemSnapshot>) -> Vec<String> {
         answers.push(format!("{:?}", view.hash_kv(revision)));
     }
     let from = view.compact_revision().max(0);
-    let history = view.history(mvcc::Revision::start(from), usize::MAX, |_, _| true);
+    let history = view.history(mvcc::Revision::start(from), usize::MAX, |_, _| {
+        mvcc::Selection::EventWithPrevious
+    });
     answers.push(format!("{history:?}"));
     for lease in 1..5 {
         answers.push(format!("{:?}", view.lease_keys(lease)));

@@ -3,8 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use bytes::Bytes;
-use mvcc::{Event, HistoryPiece, Revision};
+use mvcc::{Event, HistoryPiece, Revision, Selection};
 use proto::framed::{Events, WatchResponse};
 use rustc_hash::FxHashMap;
 
@@ -34,7 +33,7 @@ pub trait History {
         &self,
         from: Revision,
         max_bytes: usize,
-        wants_previous: &mut dyn FnMut(Revision, &Bytes) -> bool,
+        select: &mut dyn FnMut(Revision, &[u8]) -> Selection,
     ) -> Result<HistoryPiece, mvcc::Error>;
 }
 
@@ -51,9 +50,9 @@ impl<S: mvcc::Read> History for mvcc::View<S> {
         &self,
         from: Revision,
         max_bytes: usize,
-        wants_previous: &mut dyn FnMut(Revision, &Bytes) -> bool,
+        select: &mut dyn FnMut(Revision, &[u8]) -> Selection,
     ) -> Result<HistoryPiece, mvcc::Error> {
-        self.history(from, max_bytes, wants_previous)
+        self.history(from, max_bytes, select)
     }
 }
 
@@ -169,13 +168,7 @@ impl Hub {
             return Ok(Vec::new());
         }
 
-        let piece = self.read_piece(history, from, max_bytes)?;
-        let readers: Vec<_> = self
-            .unsynced
-            .range((from, 0)..(piece.next, 0))
-            .map(|(_, key)| *key)
-            .filter(|key| self.can_receive_more(*key))
-            .collect();
+        let (piece, readers) = self.read_piece(history, from, max_bytes)?;
         let mut encoder = Encoder::new(&piece);
         for key in readers {
             wake.extend(self.pass_piece(key, &mut encoder));
@@ -183,28 +176,38 @@ impl Hub {
         Ok(wake.into_iter().collect())
     }
 
-    /// Reads a piece with the previous values that its readers want, and no others.
+    /// Reads a piece of history, and returns it with its readers: the unsynced watchers that are within it and may be sent
+    /// more. The piece has only the events and previous values that these want, so no other watcher may get it.
     fn read_piece(
         &self,
         history: &dyn History,
         from: Revision,
         max_bytes: usize,
-    ) -> Result<HistoryPiece, mvcc::Error> {
-        let mut later = self.unsynced.range((from, 0)..).peekable();
-        let mut with_previous = Index::default();
-        history.read(from, max_bytes, &mut |place, changed| {
-            while let Some((_, key)) = later.next_if(|(revision, _)| *revision <= place) {
+    ) -> Result<(HistoryPiece, Vec<WatcherKey>), mvcc::Error> {
+        let mut waiting = self.unsynced.range((from, 0)..).peekable();
+        let mut readers = Vec::new();
+        let mut interests = Index::default();
+        let piece = history.read(from, max_bytes, &mut |change, changed_key| {
+            // A watcher joins the readers when the piece reaches its position.
+            while let Some((_, key)) = waiting.next_if(|(position, _)| *position <= change) {
                 if let Some(watcher) = self.watchers.get(key)
-                    && watcher.interest.prev_kv
                     && self.has_capacity(watcher.stream, *key)
                 {
-                    with_previous.insert(*key, &watcher.interest);
+                    readers.push(*key);
+                    interests.insert(*key, &watcher.interest);
                 }
             }
-            let mut is_wanted = false;
-            with_previous.find(changed, |_| is_wanted = true);
-            is_wanted
-        })
+            interests.selection(changed_key)
+        })?;
+
+        // These watchers are behind the last change of the piece. They get no events, and only move on.
+        let passed = waiting.take_while(|(position, _)| *position < piece.next);
+        readers.extend(
+            passed
+                .map(|(_, key)| *key)
+                .filter(|key| self.can_receive_more(*key)),
+        );
+        Ok((piece, readers))
     }
 
     /// Passes a watcher its events of a piece. Returns its stream if that has something new to send.

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use mvcc::{CompactionProgress, Direction, Family, MemEngine, Read};
+use mvcc::{CompactionProgress, Family, MemEngine, Read};
 use prost::Message;
 use proto::{
     authpb::{Permission, UserAddOptions, permission},
@@ -74,9 +74,7 @@ fn compact(machine: &mut Machine<MemEngine>) {
 fn rows(engine: &MemEngine) -> Vec<(Family, Vec<u8>, Vec<u8>)> {
     let mut rows = Vec::new();
     for family in Family::ALL {
-        let mut cursor = engine
-            .scan(family, b"", None, Direction::Ascending)
-            .unwrap();
+        let mut cursor = engine.scan(family, b"", None).unwrap();
         while cursor.is_valid() {
             let key = cursor.key().to_vec();
             let value = cursor.value().to_vec();

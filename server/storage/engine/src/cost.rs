@@ -1,0 +1,245 @@
+//! Holds each kind of request to the cost that `server/README.md` states under "What a request costs".
+//!
+//! A seeded run brings a store into one awkward shape after another, and sends random requests in between. RocksDB counts
+//! the entries that each request visits and the bytes that it reads. The limits come from a model that knows every change,
+//! and no clock is involved.
+
+#![allow(clippy::unwrap_used)]
+
+mod law;
+mod shapes;
+
+use std::sync::Arc;
+
+use mvcc::{Family, Read, Revision, Selection, Store, View};
+use proto::etcdserverpb::{
+    RangeRequest,
+    range_request::{SortOrder, SortTarget},
+};
+use rand::{
+    Rng, SeedableRng,
+    rngs::StdRng,
+    seq::{IndexedRandom, SliceRandom},
+};
+use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+
+use self::{
+    law::{Cost, Model},
+    shapes::{LEASES, PREFIXES, SHAPES, Write},
+};
+use crate::{Options, RocksEngine, RocksSnapshot};
+
+const SEEDS: u64 = 3;
+/// How often a run gives each shape to a random prefix.
+const ROUNDS_PER_SEED: usize = 2;
+/// After each shape: this many single writes, each followed by reads.
+const WRITES_PER_SHAPE: usize = 4;
+const READS_PER_WRITE: usize = 15;
+
+/// A store on RocksDB beside its model.
+struct Run {
+    store: Store<RocksEngine>,
+    model: Model,
+    rng: StdRng,
+    /// The seed and the shapes so far, for the message of a failure.
+    description: String,
+}
+
+#[test]
+fn requests_cost_what_they_return() {
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let first_seed = std::env::var("CAIRN_SEED").map_or(1, |seed| seed.parse().unwrap());
+    for seed in first_seed..first_seed + SEEDS {
+        let folder = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(folder.path(), &Options::default()).unwrap();
+        let mut run = Run {
+            store: Store::open(Arc::new(engine)).unwrap(),
+            model: Model::default(),
+            rng: StdRng::seed_from_u64(seed),
+            description: format!("CAIRN_SEED={seed}"),
+        };
+        run.grant_leases();
+        let mut shapes = SHAPES.repeat(ROUNDS_PER_SEED);
+        shapes.shuffle(&mut run.rng);
+        for shape in shapes {
+            run = run.add_shape(shape);
+            run.visit_tombstones_once();
+            for _ in 0..WRITES_PER_SHAPE {
+                run.check_write();
+                (0..READS_PER_WRITE).for_each(|_| run.check_read());
+            }
+        }
+    }
+}
+
+/// Runs `request`, and returns its result with the work that RocksDB has done for it on this thread.
+fn measure<T>(request: impl FnOnce() -> T) -> (T, Cost) {
+    use PerfMetric::{
+        GetReadBytes, InternalDeleteSkippedCount, InternalKeySkippedCount, IterReadBytes,
+        MultigetReadBytes,
+    };
+    let mut counters = PerfContext::default();
+    counters.reset();
+    let result = request();
+    let sum = |metrics: &[PerfMetric]| {
+        metrics
+            .iter()
+            .map(|metric| counters.metric(*metric) as usize)
+            .sum()
+    };
+    let cost = Cost {
+        // A cursor's step from a row counts as skipping it.
+        entries: sum(&[InternalKeySkippedCount, InternalDeleteSkippedCount]),
+        bytes: sum(&[GetReadBytes, MultigetReadBytes, IterReadBytes]),
+    };
+    (result, cost)
+}
+
+impl Run {
+    /// The newest state, with all its rows in RocksDB, which counts no work on queued batches.
+    fn drained_view(&mut self) -> View<RocksSnapshot> {
+        self.store.engine().drain().unwrap();
+        self.store.renew_snapshot().unwrap();
+        self.store.view()
+    }
+
+    /// The first scan that meets a run of tombstones pays for it. The limits are for all later ones.
+    fn visit_tombstones_once(&mut self) {
+        let view = self.drained_view();
+        for family in [Family::Cur, Family::Hist, Family::Key, Family::LeaseKey] {
+            let mut cursor = view.snapshot().scan(family, b"", None).unwrap();
+            while cursor.is_valid() {
+                cursor.next().unwrap();
+            }
+        }
+    }
+
+    /// Fails if a request has visited more than `max_entries`, or has read long values beyond `value_bytes`.
+    fn assert_within(&self, request: &str, cost: Cost, max_entries: usize, value_bytes: usize) {
+        let limit = law::limit(cost, max_entries, value_bytes);
+        assert!(
+            cost.entries <= limit.entries && cost.bytes <= limit.bytes,
+            "{request}\ncosts {cost:?}, and may cost {limit:?}\nafter {}",
+            self.description
+        );
+    }
+
+    /// The bounds of a random prefix.
+    fn random_prefix(&mut self) -> (String, String) {
+        let prefix = PREFIXES.choose(&mut self.rng).unwrap();
+        (format!("{prefix}/"), format!("{prefix}0"))
+    }
+
+    /// A readable revision: the current one, the one before it, or an older one.
+    fn random_revision(&mut self, view: &View<RocksSnapshot>) -> i64 {
+        let max_age = *[0, 0, 1, 100, 5000, 100_000].choose(&mut self.rng).unwrap();
+        let age = self.rng.random_range(max_age / 2..=max_age);
+        (view.revision() - age)
+            .max(view.compact_revision() + 1)
+            .clamp(1, view.revision())
+    }
+
+    fn check_write(&mut self) {
+        let prefix = PREFIXES.choose(&mut self.rng).unwrap();
+        let key = self.random_key(prefix);
+        let write = if self.rng.random() {
+            Write::put(key.clone(), shapes::SHORT_VALUE_BYTES)
+        } else {
+            Write::Delete(key.clone())
+        };
+        let max_entries = self.model.write_entries(&key);
+        let old_value_bytes = self.model.value_bytes(&key);
+        self.drained_view();
+        let ((), cost) = measure(|| self.write(vec![write]));
+        self.assert_within(
+            &format!("a write of {key}"),
+            cost,
+            max_entries,
+            old_value_bytes,
+        );
+    }
+
+    fn check_read(&mut self) {
+        let view = self.drained_view();
+        match self.rng.random_range(0..10) {
+            0 => self.check_lease_keys(&view),
+            1 | 2 => self.check_history(&view),
+            _ => self.check_range(&view),
+        }
+    }
+
+    fn check_lease_keys(&mut self, view: &View<RocksSnapshot>) {
+        let lease = self.rng.random_range(LEASES);
+        let (keys, cost) = measure(|| view.lease_keys(lease).unwrap());
+        let max_entries = keys.len() * law::ENTRIES_PER_RUN;
+        self.assert_within(&format!("the keys of lease {lease}"), cost, max_entries, 0);
+    }
+
+    fn check_history(&mut self, view: &View<RocksSnapshot>) {
+        let from = self
+            .random_revision(view)
+            .max(self.model.first_recent_revision());
+        if from <= view.compact_revision() {
+            return;
+        }
+        let (prefix, _) = self.random_prefix();
+        let select = |_, key: &[u8]| {
+            if key.starts_with(prefix.as_bytes()) {
+                Selection::EventWithPrevious
+            } else {
+                Selection::Skip
+            }
+        };
+        let (piece, cost) = measure(|| view.history(Revision::start(from), usize::MAX, select));
+        let events = piece.unwrap().events;
+        // Each event also needs its row of family `hist`, which names the previous version.
+        let event_bytes = events
+            .iter()
+            .map(|(_, event)| event.bytes() + law::SHORT_ROW_BYTES)
+            .sum();
+        self.assert_within(
+            &format!("a watch of {prefix} from {from}"),
+            cost,
+            events.len(),
+            event_bytes,
+        );
+    }
+
+    fn check_range(&mut self, view: &View<RocksSnapshot>) {
+        let (lower, upper) = self.random_prefix();
+        let mut request = RangeRequest {
+            key: lower.clone().into(),
+            range_end: upper.into(),
+            revision: self.random_revision(view),
+            limit: *[0, 1, 10, 500].choose(&mut self.rng).unwrap(),
+            ..RangeRequest::default()
+        };
+        match self.rng.random_range(0..6) {
+            // A later page of a list.
+            0 => request.key = self.random_key(lower.trim_end_matches('/')).into(),
+            1 => request.count_only = true,
+            // The holder of a lock.
+            2 => {
+                request.revision = view.revision();
+                request.set_sort_target(SortTarget::Create);
+                request.set_sort_order(SortOrder::Ascend);
+            }
+            _ => {}
+        }
+
+        let (response, cost) = measure(|| view.range_framed(&request, usize::MAX).unwrap());
+        let expected_count = self.model.count(&request);
+        assert_eq!(
+            response.count, expected_count,
+            "{request:?}\nafter {}",
+            self.description
+        );
+        let max_entries = self.model.range_entries(&request);
+        self.assert_within(
+            &format!("{request:?}"),
+            cost,
+            max_entries,
+            response.kvs.byte_len(),
+        );
+    }
+}

@@ -1,0 +1,252 @@
+//! Cursors over the rows of RocksDB.
+
+use std::ptr::NonNull;
+
+use mvcc::{Cursor, EngineError, Family};
+use rocksdb::{DB, DBRawIterator, ErrorKind, ReadOptions};
+
+use crate::{
+    gaps::{End, Lookup},
+    rocks::handle,
+    snapshot::{DbSnapshot, family_error},
+};
+
+/// A scan steps over this many tombstones and old versions before it looks for a gap. The jump costs about as much.
+pub(crate) const MAX_SKIPPED_ENTRIES: u64 = 64;
+
+/// The cursor of an empty range.
+pub(crate) struct NoRows;
+
+impl Cursor for NoRows {
+    fn is_valid(&self) -> bool {
+        false
+    }
+    fn key(&self) -> &[u8] {
+        &[]
+    }
+    fn value(&self) -> &[u8] {
+        &[]
+    }
+    fn next(&mut self) -> Result<(), EngineError> {
+        Ok(())
+    }
+}
+
+/// An iterator of RocksDB.
+pub(crate) struct RocksCursor<'a> {
+    rows: DBRawIterator<'a>,
+    family: Family,
+    /// The key and the value that `rows` is on. Each question to RocksDB costs a noticeable part of a move.
+    row: Option<[NonNull<[u8]>; 2]>,
+    /// Whether the last move stopped at the limit of skipped entries, if the options set one. More rows may follow.
+    hit_skip_limit: bool,
+}
+
+impl<'a> RocksCursor<'a> {
+    /// Opens a cursor on the first row of a range, whose bounds must not cross.
+    pub fn open(
+        db: &'a DB,
+        mut options: ReadOptions,
+        family: Family,
+        lower: &[u8],
+        upper: Option<&[u8]>,
+    ) -> Result<Self, EngineError> {
+        if let Some(upper) = upper {
+            options.set_iterate_upper_bound(upper);
+        }
+        let mut cursor = Self {
+            rows: db.raw_iterator_cf_opt(handle(db, family)?, options),
+            family,
+            row: None,
+            hit_skip_limit: false,
+        };
+        cursor.seek(lower)?;
+        Ok(cursor)
+    }
+
+    fn seek(&mut self, key: &[u8]) -> Result<(), EngineError> {
+        self.rows.seek(key);
+        self.update_row()
+    }
+
+    #[allow(unsafe_code)]
+    fn row(&self) -> [&[u8]; 2] {
+        // SAFETY: RocksDB keeps both slices until the iterator moves or is dropped. Either needs `self` exclusively, and
+        // each move is followed by `update_row`.
+        self.row
+            .map_or([&[]; 2], |row| row.map(|part| unsafe { part.as_ref() }))
+    }
+
+    /// Updates `row` after a move. An iterator that hit an error looks like one at its end; only its status differs.
+    fn update_row(&mut self) -> Result<(), EngineError> {
+        self.row = self
+            .rows
+            .item()
+            .map(|(key, value)| [key.into(), value.into()]);
+        self.hit_skip_limit = false;
+        if self.is_valid() {
+            return Ok(());
+        }
+        match self.rows.status() {
+            Err(cause) if cause.kind() == ErrorKind::Incomplete => {
+                self.hit_skip_limit = true;
+                Ok(())
+            }
+            status => status.map_err(family_error("scan rows", self.family)),
+        }
+    }
+}
+
+impl Cursor for RocksCursor<'_> {
+    fn is_valid(&self) -> bool {
+        self.row.is_some()
+    }
+
+    fn key(&self) -> &[u8] {
+        let [key, _] = self.row();
+        key
+    }
+
+    fn value(&self) -> &[u8] {
+        let [_, value] = self.row();
+        value
+    }
+
+    fn next(&mut self) -> Result<(), EngineError> {
+        if !self.is_valid() {
+            return Ok(());
+        }
+        self.rows.next();
+        self.update_row()
+    }
+}
+
+/// A cursor that jumps over the known gaps of deleted rows, and records new ones. See `gaps.rs`.
+pub(crate) struct GapCursor<'a> {
+    snapshot: &'a DbSnapshot,
+    /// It stops after [`MAX_SKIPPED_ENTRIES`].
+    limited: RocksCursor<'a>,
+    /// A cursor without that limit. If there is one, it has the current row, which it found behind a new gap.
+    unlimited: Option<RocksCursor<'a>>,
+    /// The lowest key that the last move could have found.
+    position: Vec<u8>,
+    upper: End,
+}
+
+impl<'a> GapCursor<'a> {
+    /// Opens a cursor on the first row of a range, whose bounds must not cross.
+    pub fn open(
+        snapshot: &'a DbSnapshot,
+        family: Family,
+        lower: &[u8],
+        upper: Option<&[u8]>,
+    ) -> Result<Self, EngineError> {
+        let mut options = snapshot.options();
+        options.set_max_skippable_internal_keys(MAX_SKIPPED_ENTRIES);
+        let mut cursor = Self {
+            snapshot,
+            limited: RocksCursor::open(&snapshot.database().db, options, family, lower, upper)?,
+            unlimited: None,
+            position: lower.to_vec(),
+            upper: upper.map_or(End::Unbounded, |upper| End::Before(upper.to_vec())),
+        };
+        if cursor.limited.hit_skip_limit {
+            cursor.cross_gaps()?;
+        }
+        Ok(cursor)
+    }
+
+    /// Finds the first row from `position` on, after the limited cursor has stopped before it.
+    #[cold]
+    fn cross_gaps(&mut self) -> Result<(), EngineError> {
+        let database = self.snapshot.database();
+        let family = self.limited.family;
+        loop {
+            let lookup = database
+                .gaps(family)
+                .look_up(&self.position, self.snapshot.generation);
+            match lookup {
+                Lookup::Empty(end) => {
+                    if !self.advance_to(end) {
+                        return Ok(());
+                    }
+                    self.limited.seek(&self.position)?;
+                    if !self.limited.hit_skip_limit {
+                        return Ok(());
+                    }
+                }
+                Lookup::Unknown { end, search } => {
+                    // Step over all tombstones up to the next row, the next known gap, or the end of the scan.
+                    let mut end = end.min(self.upper.clone());
+                    let options = self.snapshot.options();
+                    let rows = RocksCursor::open(
+                        &database.db,
+                        options,
+                        family,
+                        &self.position,
+                        end.key(),
+                    )?;
+                    if rows.is_valid() {
+                        end = End::Before(rows.key().to_vec());
+                        self.unlimited = Some(rows);
+                    }
+                    if let Some(search) = search {
+                        search.record(end.clone());
+                    }
+                    if self.unlimited.is_some() || !self.advance_to(end) {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+    }
+
+    /// Moves `position` to the end of a gap. Returns whether that is still within the scan.
+    fn advance_to(&mut self, end: End) -> bool {
+        let is_within_scan = end < self.upper;
+        if is_within_scan && let End::Before(key) = end {
+            self.position = key;
+        }
+        is_within_scan
+    }
+
+    fn current(&self) -> &RocksCursor<'a> {
+        self.unlimited.as_ref().unwrap_or(&self.limited)
+    }
+}
+
+impl Cursor for GapCursor<'_> {
+    fn is_valid(&self) -> bool {
+        self.current().is_valid()
+    }
+
+    fn key(&self) -> &[u8] {
+        self.current().key()
+    }
+
+    fn value(&self) -> &[u8] {
+        self.current().value()
+    }
+
+    fn next(&mut self) -> Result<(), EngineError> {
+        if !self.is_valid() {
+            return Ok(());
+        }
+        // The lowest key above the current one is that key with a zero byte.
+        let current = self.unlimited.as_ref().unwrap_or(&self.limited);
+        self.position.clear();
+        self.position.extend_from_slice(current.key());
+        self.position.push(0);
+
+        match self.unlimited.take() {
+            // The scan is over if that key is its upper bound.
+            Some(_) if self.upper.key() == Some(&self.position[..]) => return Ok(()),
+            Some(_) => self.limited.seek(&self.position)?,
+            None => self.limited.next()?,
+        }
+        if self.limited.hit_skip_limit {
+            self.cross_gaps()?;
+        }
+        Ok(())
+    }
+}
