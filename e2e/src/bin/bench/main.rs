@@ -7,6 +7,7 @@
 //! - `foreign.rs` repeats the lines with etcd's own load generator.
 //! - `threads.rs` splits the CPU by thread.
 //! - `scale.rs` measures how Cairn scales: `bench --scale`.
+//! - `shapes.rs` measures reads on awkward stores: `bench --shapes`.
 //! - `backups.rs` measures backups and restores: `bench --backups 1000`.
 //! - `timelines.rs` records latencies during a failover and a rolling restart: `bench --timelines FOLDER`.
 //! - `neighbours.rs` measures floods, and the cost of limits and of the audit stream.
@@ -20,6 +21,7 @@ mod foreign;
 mod neighbours;
 mod report;
 mod scale;
+mod shapes;
 mod threads;
 mod timelines;
 mod train;
@@ -60,7 +62,7 @@ struct Arguments {
     /// Use short turns, and measure only one small member with our load generator unless --only names other lines
     #[arg(long)]
     quick: bool,
-    /// The lines to measure, or the parts of --scale, separated by commas [default: all]
+    /// The lines to measure, or the parts of --scale or --shapes, separated by commas [default: all]
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Length of one turn, in seconds [default: 2, quick: 1]
@@ -78,6 +80,9 @@ struct Arguments {
     /// Measure how Cairn alone scales instead, up to ten million keys
     #[arg(long)]
     scale: bool,
+    /// Measure each kind of read on stores of awkward shapes instead, and print the worst ratios first
+    #[arg(long, conflicts_with_all = ["foreign", "scale", "backups"])]
+    shapes: bool,
     /// Measure backups and restores instead, on a store of this many megabytes
     #[arg(long, value_name = "MB", conflicts_with_all = ["before", "foreign", "scale"], value_parser = clap::value_parser!(u64).range(1..=10_000))]
     backups: Option<u64>,
@@ -418,6 +423,8 @@ async fn main() -> ExitCode {
         .map(|line| format!("{}{}", foreign::PREFIX, line.name));
     let known: Vec<String> = if arguments.scale {
         scale::PARTS.map(str::to_owned).into()
+    } else if arguments.shapes {
+        shapes::names()
     } else {
         own_names.map(str::to_owned).chain(foreign_names).collect()
     };
@@ -437,6 +444,16 @@ async fn main() -> ExitCode {
         let Arguments { quick, only, .. } = &bench.arguments;
         scale::run(&mut bench.report, *quick, only).await;
         scale::print_verdict(&mut bench.report)
+    } else if bench.arguments.shapes {
+        let baseline = bench.arguments.baseline().kind();
+        shapes::run(
+            &mut bench.report,
+            baseline,
+            &bench.arguments.only,
+            rounds,
+            time,
+        )
+        .await
     } else if let Some(megabytes) = bench.arguments.backups {
         backups::measure_leader(&mut bench.report, rounds, time).await;
         backups::measure_commands(&mut bench.report, megabytes).await;

@@ -114,6 +114,33 @@ pub async fn grant_leases(cluster: &Cluster, count: usize, clients: usize) -> Tu
     measure(cluster, grant).await
 }
 
+/// Lets each of `clients` repeat `send` on its connection for `time`.
+pub async fn repeat<F: Future + Send + 'static>(
+    cluster: &Cluster,
+    clients: usize,
+    time: Duration,
+    send: impl Fn(Channel) -> F + Copy + Send + 'static,
+) -> Turn {
+    let run = async {
+        let deadline = Instant::now() + time;
+        let mut tasks = JoinSet::new();
+        for client in 0..clients {
+            let channel = cluster.channel(client);
+            tasks.spawn(async move {
+                let mut latencies = Vec::new();
+                while Instant::now() < deadline {
+                    let began = Instant::now();
+                    send(channel.clone()).await;
+                    latencies.push(began.elapsed().as_secs_f64());
+                }
+                latencies
+            });
+        }
+        Samples::per_request(tasks.join_all().await.concat())
+    };
+    measure(cluster, run).await
+}
+
 async fn measure(cluster: &Cluster, workload: impl Future<Output = Samples>) -> Turn {
     let before = cluster.cpu();
     let began = Instant::now();
@@ -298,9 +325,14 @@ pub async fn read_range(
     workload: Workload,
     key: u64,
 ) -> Result<RangeSummary, Status> {
+    send_range(channel, range(workload, key)).await
+}
+
+/// Sends a range, and decodes only the summary of its response.
+pub async fn send_range(channel: Channel, request: RangeRequest) -> Result<RangeSummary, Status> {
     let mut client = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     client.ready().await.unwrap();
-    let request = tonic::Request::new(range(workload, key));
+    let request = tonic::Request::new(request);
     let path = PathAndQuery::from_static("/etcdserverpb.KV/Range");
     let response = client
         .unary(request, path, RangeSummaryCodec::default())
@@ -330,7 +362,7 @@ pub fn range(workload: Workload, key: u64) -> RangeRequest {
 
 /// The part of a RangeResponse that the client decodes. Decoding KeyValues would cost the same for either server, and
 /// would hide their difference when the client shares the machine.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct RangeSummary {
     /// The number of KeyValues.
     kvs: u64,

@@ -1,0 +1,283 @@
+//! The requests that are measured on each shape of a store.
+
+use proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    WatchCreateRequest, WatchRequest, WatchResponse,
+    compare::{CompareResult, CompareTarget, TargetUnion},
+    kv_client::KvClient,
+    range_request::{SortOrder, SortTarget},
+    request_op,
+    watch_client::WatchClient,
+    watch_request::RequestUnion,
+};
+use tokio::task::JoinSet;
+use tokio_stream::StreamExt;
+use tonic::{Streaming, transport::Channel};
+
+use super::{PREFIX, PREFIX_END, object_put};
+use crate::{
+    cluster::{Cluster, MAX_RESPONSE_BYTES, VALUE_BYTES, half_random_put, put},
+    workload::{RangeSummary, send_range},
+};
+
+/// The keys of the plain store.
+pub const PLAIN_KEYS: u64 = 100_000;
+/// The keys that [`Request::UpdateObject`] writes.
+const OBJECT_KEYS: u64 = 5000;
+const OBJECT_PREFIX: &str = "objects/";
+/// Just below etcd's limit for a request.
+const LARGE_VALUE_BYTES: usize = 1_400_000;
+/// The watchers beside [`Request::PutBesideWatchers`].
+const IDLE_WATCHERS: usize = 10_000;
+const CLIENTS: usize = 16;
+
+/// Revisions of a shaped store.
+#[derive(Clone, Copy, Debug)]
+pub struct Revisions {
+    /// The revision at which the past is read.
+    pub past: i64,
+    /// The last put under [`PREFIX`] before the measurements.
+    pub last: i64,
+}
+
+/// What both servers must answer alike.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Answer {
+    Range(RangeSummary),
+    Events(usize),
+}
+
+/// What a client repeats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Request {
+    /// The first keys of the prefix.
+    Page {
+        limit: i64,
+    },
+    /// The same at the past revision, as Kubernetes reads the later pages of a list.
+    PastPage {
+        limit: i64,
+    },
+    Count,
+    /// The key of the prefix that was created first.
+    Oldest,
+    /// A new watch of the prefix, from the past revision until it has caught up.
+    WatchFromPast,
+    /// See [`lock_and_unlock`].
+    Lock,
+    /// Four gets for each put.
+    Mixed,
+    LargePut,
+    /// A transaction with a value of 2 to 20 KB, for a watcher that wants previous values, as Kubernetes writes.
+    UpdateObject,
+    /// A put while many other prefixes are watched.
+    PutBesideWatchers,
+}
+
+impl Request {
+    /// The lock comes last, because it changes the store.
+    pub const ON_EACH_SHAPE: &[(&str, Self)] = &[
+        ("head", Self::Page { limit: 1 }),
+        ("page-500", Self::Page { limit: 500 }),
+        ("past-10", Self::PastPage { limit: 10 }),
+        ("past-500", Self::PastPage { limit: 500 }),
+        ("count", Self::Count),
+        ("oldest", Self::Oldest),
+        ("watch", Self::WatchFromPast),
+        ("lock", Self::Lock),
+    ];
+    pub const ON_PLAIN_STORE: &[(&str, Self)] = &[
+        ("mixed", Self::Mixed),
+        ("put-watchers", Self::PutBesideWatchers),
+        ("object", Self::UpdateObject),
+        ("put-1.4mb", Self::LargePut),
+    ];
+
+    pub fn clients(self) -> usize {
+        match self {
+            // etcd reads the history once for all watchers that are behind, ten times a second.
+            Self::WatchFromPast => 1,
+            Self::LargePut => 4,
+            _ => CLIENTS,
+        }
+    }
+
+    /// Opens the watchers that run beside the request, until the result is dropped.
+    pub async fn open_watchers(self, cluster: &Cluster) -> JoinSet<()> {
+        let watchers: Vec<_> = match self {
+            Self::UpdateObject => vec![WatchCreateRequest {
+                prev_kv: true,
+                ..watch_prefix(OBJECT_PREFIX)
+            }],
+            Self::PutBesideWatchers => (0..IDLE_WATCHERS)
+                .map(|number| watch_prefix(&format!("idle/{number}/")))
+                .collect(),
+            _ => return JoinSet::new(),
+        };
+        let mut responses = open_watch(cluster.channel(0), watchers).await;
+        let mut reader = JoinSet::new();
+        reader.spawn(async move { while let Ok(Some(_)) = responses.message().await {} });
+        reader
+    }
+
+    /// Sends the request. Returns its answer if it only reads.
+    pub async fn send(self, channel: Channel, revisions: Revisions) -> Option<Answer> {
+        let mut kv = KvClient::new(channel.clone());
+        let random_put = || put(PREFIX, rand::random_range(0..PLAIN_KEYS), VALUE_BYTES);
+        let range = match self {
+            Self::Page { limit } => RangeRequest {
+                limit,
+                ..whole_prefix()
+            },
+            Self::PastPage { limit } => RangeRequest {
+                limit,
+                revision: revisions.past,
+                ..whole_prefix()
+            },
+            Self::Count => RangeRequest {
+                count_only: true,
+                ..whole_prefix()
+            },
+            Self::Oldest => oldest_key(),
+            Self::Mixed if rand::random_ratio(4, 5) => {
+                let get = RangeRequest {
+                    key: random_put().key,
+                    ..RangeRequest::default()
+                };
+                kv.range(get).await.unwrap();
+                return None;
+            }
+            Self::WatchFromPast => return Some(Answer::Events(catch_up(channel, revisions).await)),
+            Self::Mixed | Self::PutBesideWatchers => {
+                kv.put(random_put()).await.unwrap();
+                return None;
+            }
+            Self::LargePut => {
+                kv.put(half_random_put("large/", 0, LARGE_VALUE_BYTES))
+                    .await
+                    .unwrap();
+                return None;
+            }
+            Self::UpdateObject => {
+                kv.txn(update_object()).await.unwrap();
+                return None;
+            }
+            Self::Lock => {
+                lock_and_unlock(channel).await;
+                return None;
+            }
+        };
+        Some(Answer::Range(send_range(channel, range).await.unwrap()))
+    }
+}
+
+fn whole_prefix() -> RangeRequest {
+    RangeRequest {
+        key: PREFIX.into(),
+        range_end: PREFIX_END.into(),
+        ..RangeRequest::default()
+    }
+}
+
+fn oldest_key() -> RangeRequest {
+    RangeRequest {
+        limit: 1,
+        sort_target: SortTarget::Create.into(),
+        sort_order: SortOrder::Ascend.into(),
+        ..whole_prefix()
+    }
+}
+
+fn operation(request: request_op::Request) -> RequestOp {
+    RequestOp {
+        request: Some(request),
+    }
+}
+
+/// A transaction that compares the key's revision and writes it. The comparison always holds, so no client has to retry.
+fn update_object() -> TxnRequest {
+    let put = object_put(OBJECT_PREFIX, rand::random_range(0..OBJECT_KEYS));
+    let compare = Compare {
+        key: put.key.clone(),
+        target: CompareTarget::Mod.into(),
+        result: CompareResult::Less.into(),
+        target_union: Some(TargetUnion::ModRevision(i64::MAX)),
+        ..Compare::default()
+    };
+    TxnRequest {
+        compare: vec![compare],
+        success: vec![operation(request_op::Request::RequestPut(put))],
+        ..TxnRequest::default()
+    }
+}
+
+/// The requests with which etcd's Go client takes and releases a free lock: it creates a key and reads the oldest key of
+/// the prefix, and then deletes its key.
+pub async fn lock_and_unlock(channel: Channel) {
+    let mut kv = KvClient::new(channel);
+    let key = format!("{PREFIX}{:x}", rand::random::<u64>());
+    let create = PutRequest {
+        key: key.clone().into(),
+        ..PutRequest::default()
+    };
+    let lock = TxnRequest {
+        success: vec![
+            operation(request_op::Request::RequestPut(create)),
+            operation(request_op::Request::RequestRange(oldest_key())),
+        ],
+        ..TxnRequest::default()
+    };
+    kv.txn(lock).await.unwrap();
+    let unlock = DeleteRangeRequest {
+        key: key.into(),
+        ..DeleteRangeRequest::default()
+    };
+    kv.delete_range(unlock).await.unwrap();
+}
+
+/// A watcher of a prefix that ends in a slash. The next byte after the slash is the digit 0.
+fn watch_prefix(prefix: &str) -> WatchCreateRequest {
+    WatchCreateRequest {
+        key: prefix.to_owned().into(),
+        range_end: format!("{}0", prefix.trim_end_matches('/')).into(),
+        ..WatchCreateRequest::default()
+    }
+}
+
+/// Opens a stream, and waits until its watchers are created.
+async fn open_watch(
+    channel: Channel,
+    watchers: Vec<WatchCreateRequest>,
+) -> Streaming<WatchResponse> {
+    let count = watchers.len();
+    let requests = watchers.into_iter().map(|create| WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    });
+    let requests = tokio_stream::iter(requests).chain(tokio_stream::pending());
+    let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+    let mut responses = client.watch(requests).await.unwrap().into_inner();
+    for _ in 0..count {
+        let response = responses.message().await.unwrap().unwrap();
+        assert!(response.created && !response.canceled, "{response:?}");
+    }
+    responses
+}
+
+/// Watches the prefix from the past revision until its last put arrives. Returns the number of events.
+async fn catch_up(channel: Channel, revisions: Revisions) -> usize {
+    let watcher = WatchCreateRequest {
+        start_revision: revisions.past + 1,
+        ..watch_prefix(PREFIX)
+    };
+    let mut responses = open_watch(channel, vec![watcher]).await;
+    let mut events = 0;
+    loop {
+        let response = responses.message().await.unwrap().unwrap();
+        assert!(!response.canceled, "{response:?}");
+        events += response.events.len();
+        let last_version = response.events.last().and_then(|event| event.kv.as_ref());
+        if last_version.is_some_and(|kv| kv.mod_revision >= revisions.last) {
+            return events;
+        }
+    }
+}
